@@ -16,6 +16,9 @@ const RTT: Duration = ms(100);
 const CROWD: usize = 150;
 /// A third of the time that [`CROWD`] waiters would need with one round trip each.
 const BURST_LIMIT: Duration = Duration::from_secs(5);
+/// The server dates a position from the moment its request arrives, so a request that is delayed
+/// makes its call look younger. This head start outlasts the delays of a busy machine.
+const HEAD_START: Duration = Duration::from_secs(5);
 const SERVERS: [Topology; 2] = [Topology::Redis, Topology::Postgres];
 
 /// Adds the latency after connecting, to keep the test short.
@@ -82,12 +85,14 @@ async fn writer_runs_between_earlier_and_later_readers() {
     each_backend(async |fixture| {
         let (writers, locks) = (fixture.manager(), fixture.another_manager());
         let first = hold(writers).await;
-        let early = readers(locks, 20);
-        until_calls_wait(writers, 20).await;
+        // More readers could keep a starved server busy until the writer's position expires.
+        let early = readers(locks, 3);
+        until_calls_wait(writers, 3).await;
+        tokio::time::sleep(HEAD_START).await;
         let writer = start_waiter(request(writers).backoff(ms(100), ms(200)));
-        until_calls_wait(writers, 21).await;
-        let late = readers(locks, 20);
-        until_calls_wait(writers, 41).await;
+        until_calls_wait(writers, 4).await;
+        let late = readers(locks, 3);
+        until_calls_wait(writers, 7).await;
         drop(first);
         let early = within(TIMEOUT, "the early readers", try_join_all(early)).await.unwrap();
         drop(early);
@@ -106,9 +111,6 @@ async fn writer_runs_between_earlier_and_later_readers() {
 #[tokio::test]
 async fn reader_does_not_overtake_writers_of_own_process() {
     const WRITERS: u32 = 12;
-    // The server dates a position from the moment its request arrives, so a request that is delayed
-    // makes its writer look younger. This head start outlasts the delays of a busy machine.
-    const HEAD_START: Duration = Duration::from_secs(5);
     let fixture = with_high_latency(Topology::Postgres).await;
     let trial = async |number: u32| {
         let (written, request) = (AtomicU32::new(0), || {

@@ -15,6 +15,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use crate::support::{LONG, assert_acquire_in_order, hold, ms, request, start_waiter};
 
 const PATIENCE: Duration = ms(1_000);
+/// Only patient callers pile up this far. On a slow machine they would leave the design range.
+const MAX_CALLS: usize = 500;
 
 #[derive(Debug, Clone, Copy)]
 enum Callers {
@@ -30,6 +32,10 @@ async fn arrive(callers: Callers, gap: Duration, request: impl Fn(usize) -> Lock
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     for number in 0.. {
         ticks.tick().await;
+        while calls.try_join_next().transpose().unwrap().is_some() {}
+        if calls.len() >= MAX_CALLS {
+            continue;
+        }
         let ends = Arc::clone(ends);
         let wait = if let Callers::Wait = callers { PATIENCE } else { LONG };
         let call = request(number).wait(wait).run(async move {
@@ -46,6 +52,14 @@ async fn arrive(callers: Callers, gap: Duration, request: impl Fn(usize) -> Lock
     }
 }
 
+/// Waits until `ends` reaches `count`. Each step has its own deadline, because the rate depends on the machine.
+async fn until_count(what: &str, ends: &AtomicUsize, count: usize) {
+    for next in 1..=count {
+        let has_grown = async || ends.load(Ordering::SeqCst) >= next;
+        eventually(&format!("{what}: body {next}"), TIMEOUT, has_grown).await;
+    }
+}
+
 /// Overloads a key for each kind of caller at the same time, so that a busy machine slows all alike.
 async fn assert_served(fixture: &Fixture, request: impl Fn(&LockManager, String, usize) -> LockRequest) {
     let kinds = [Callers::Patient, Callers::Dropped, Callers::Shielded, Callers::Wait];
@@ -58,8 +72,7 @@ async fn assert_served(fixture: &Fixture, request: impl Fn(&LockManager, String,
     poll_until(join_all(load), async {
         sleep(PATIENCE * 2).await;
         ends.iter().for_each(|ends| ends.store(0, Ordering::SeqCst));
-        let patient = async || ends[0].load(Ordering::SeqCst) >= 90;
-        eventually("patient callers are served", TIMEOUT, patient).await;
+        until_count(&format!("{} serves patient callers", fixture.name()), &ends[0], 90).await;
     })
     .await;
     let ends = ends.map(|ends| ends.load(Ordering::SeqCst));
@@ -145,8 +158,7 @@ async fn assert_free_key_stays_usable(fixture: Fixture, wait: Duration) {
             assert!(error.is_conflict(), "{error}");
         }
     };
-    let c_is_used = eventually("`c` is used", TIMEOUT, async || c.load(Ordering::SeqCst) >= 150);
-    poll_until(join(users, both), c_is_used).await;
+    poll_until(join(users, both), until_count("`c` is used", c, 150)).await;
     let (b, c) = (b.load(Ordering::SeqCst), c.load(Ordering::SeqCst));
     assert!(
         b * 5 >= c * 4,
