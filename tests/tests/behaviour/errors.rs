@@ -193,6 +193,15 @@ async fn call_without_permit_is_429() {
     .await;
 }
 
+/// Redlock has no semaphores, so it takes one permit as an exclusive lock.
+#[tokio::test]
+async fn call_without_permit_is_429_on_redlock() {
+    let fixture = Fixture::remote(lock_tests::Topology::Redlock, ms(1)).await;
+    let _held = fixture.another_manager().lock("exports").acquire().await.unwrap();
+    let request = fixture.manager().lock("exports").permits(1).wait(Duration::ZERO);
+    assert_eq!(request.acquire().await.unwrap_err().http_status(), 429);
+}
+
 #[test]
 fn url_of_other_store_points_to_stores() {
     for url in ["etcd://127.0.0.1:2379", "mysql://db/shop"] {
