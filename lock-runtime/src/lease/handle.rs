@@ -34,6 +34,8 @@ pub(crate) struct LeaseHandle {
     shutdown: Option<TaskTrackerToken>,
     /// How many successful commits the body has had the chance to see.
     commits_seen: u32,
+    /// True if a loss cancels the body that was last polled with this handle, or with its original.
+    pub(super) aborts: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +80,7 @@ impl LeaseHandle {
             shield: None,
             shutdown: None,
             commits_seen: 0,
+            aborts: true,
         }
     }
 
@@ -209,13 +212,11 @@ impl LeaseHandle {
 
 impl Clone for LeaseHandle {
     fn clone(&self) -> Self {
-        let kind = match self.kind {
-            HandleKind::First | HandleKind::Running | HandleKind::Reentered => {
-                self.inner().handles.fetch_add(1, Ordering::Relaxed);
-                HandleKind::Reentered
-            }
-            HandleKind::Released => HandleKind::Released,
-        };
+        let mut kind = self.kind;
+        if kind != HandleKind::Released {
+            self.inner().handles.fetch_add(1, Ordering::Relaxed);
+            kind = HandleKind::Reentered;
+        }
         Self {
             lease: self.lease.clone(),
             active_leases: Arc::clone(&self.active_leases),
@@ -223,6 +224,7 @@ impl Clone for LeaseHandle {
             shield: None,
             shutdown: None,
             commits_seen: self.inner().commits().map_or(0, Commits::successes),
+            aborts: self.aborts,
         }
     }
 }

@@ -151,7 +151,7 @@ impl Lease {
 
     /// Returns an error if the lease is not valid any more. Use it with `?` before a step that
     /// needs the lock. In the lease's own body, it also checks the leases of the enclosing bodies,
-    /// because their loss cannot cancel blocking code.
+    /// because their loss cannot cancel blocking code. It skips those with `on_lost = "continue"`.
     ///
     /// ```
     /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {

@@ -71,9 +71,9 @@ pub fn current() -> Option<Lease> {
 /// Checks the leases of the bodies that enclose the body of `lease`, if that one is running here.
 pub(super) fn check_enclosing(lease: &Lease) -> Result<(), LockError> {
     HELD_LEASES.with_borrow(|held| {
-        let leases = held.held_in(task::try_id()).map(LeaseHandle::lease);
-        let mut enclosing = leases.skip_while(|other| !std::ptr::eq(other.inner(), lease.inner()));
-        enclosing.try_for_each(Lease::check)
+        let is_further_in = |other: &&LeaseHandle| !std::ptr::eq(other.inner(), lease.inner());
+        let enclosing = held.held_in(task::try_id()).skip_while(is_further_in);
+        enclosing.filter(|it| it.aborts).try_for_each(|it| it.lease().check())
     })
 }
 

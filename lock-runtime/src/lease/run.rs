@@ -80,6 +80,7 @@ pub(crate) fn poll<T>(
                 }
             }
             delivered = handle.inner().commits().and_then(Commits::delivered);
+            handle.aborts = aborts;
             handle.begin_body();
         }
         let span = handle.as_ref().and_then(|handle| handle.inner().telemetry.span());

@@ -105,6 +105,20 @@ async fn closure_sees_loss_of_outer_lock() {
 }
 
 #[tokio::test]
+async fn inner_lease_is_held_while_outer_body_continues_after_loss() {
+    let locks = LockManager::in_memory();
+    let check = || current().unwrap().ensure_held();
+    let body = async {
+        locks.force_release("outer").await.unwrap();
+        current().unwrap().lost().await;
+        assert!(check().is_err());
+        let inner = async { check().and(spawn_blocking(check).await.unwrap()) };
+        locks.lock("inner").run(inner).await.unwrap().unwrap();
+    };
+    locks.lock("outer").continue_when_lost().run(body).await.unwrap();
+}
+
+#[tokio::test]
 async fn end_of_closure_does_not_restore_forgotten_result() {
     each_backend(async |fixture| {
         let (locks, day) = (fixture.manager(), ms(86_400_000));
