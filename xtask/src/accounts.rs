@@ -50,7 +50,7 @@ pub(crate) fn other_clients(shell: &Shell) -> Result<()> {
 }
 
 /// Builds a copy for each version of sqlx after `cargo update`, as a user would. Also runs the
-/// tests with sqlx 0.8, which [`test`] does not.
+/// tests with sqlx 0.8, which [`test()`] does not.
 ///
 /// # Errors
 /// When a server is missing, or a build or a test fails.
