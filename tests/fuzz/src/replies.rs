@@ -70,7 +70,8 @@ async fn inspect(locks: &LockManager, server: &Server) -> Result<(), LockError> 
         "" => holder.token().to_owned(),
         owner => format!("{} {owner}", holder.token()),
     };
-    assert!(!holder.token().contains(' '));
+    // The value of another client library has no owner, and is the token as a whole.
+    assert!(holder.owner().is_empty() || !holder.token().contains(' '));
     assert!(
         server.has_sent(|bytes| String::from_utf8_lossy(bytes).trim_end_matches(' ') == shown.trim_end_matches(' ')),
         "no server has sent this: {holder:?}"
