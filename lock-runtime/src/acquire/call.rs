@@ -478,9 +478,7 @@ impl<'a> AcquireCall<'a> {
             self.position = None;
         }
         let has_position = self.position.is_some() && self.acquirer.queues.has_positions;
-        if has_position {
-            self.keep_claim()?;
-        } else {
+        if !has_position {
             self.replace_claim()?;
         }
         self.next_request = timing.replied;
@@ -558,15 +556,6 @@ impl<'a> AcquireCall<'a> {
             AfterFailure::ReturnFailure => return Err(failure.into_lock_error(self.keys.first())),
         };
         Ok(())
-    }
-
-    fn keep_claim(&self) -> Result<(), LockError> {
-        self.with(|queues| {
-            queues
-                .waiters
-                .get_mut(&self.id)
-                .map(|waiter| waiter.claim.keep_position())
-        })
     }
 
     fn replace_claim(&self) -> Result<(), LockError> {

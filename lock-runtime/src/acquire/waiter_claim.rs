@@ -27,11 +27,12 @@ pub(super) struct WaiterClaim {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RequestState {
-    /// The call has handled the reply to its last request, if it has sent one.
+    /// The call has made no request with this claim.
     None,
     /// The request waits for the background thread.
     Spawned,
-    /// The background thread has started the request, and the call has not handled the reply yet.
+    /// The background thread has started the request. After the reply, the claim is stored or
+    /// replaced.
     Sent,
 }
 
@@ -76,11 +77,6 @@ impl WaiterClaim {
     /// Called on the background thread, when the reply says that the claim is stored.
     pub(super) fn record_stored(&mut self) {
         self.is_stored = true;
-    }
-
-    /// Ends a refused request whose position the call keeps.
-    pub(super) fn keep_position(&mut self) {
-        self.request = RequestState::None;
     }
 
     /// Ends a request, and continues with a new claim, so that a late release of the old one cannot
