@@ -5,6 +5,7 @@ mod grants;
 #[cfg(feature = "once")]
 mod large_results;
 mod multi_key;
+mod vacancies;
 mod waiting;
 
 use std::collections::BTreeSet;
@@ -47,12 +48,38 @@ async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<L
 
 /// Each letter of `keys` is a key.
 async fn acquire_all(manager: &Arc<ManagerInner>, keys: &str, options: &CallOptions) -> Result<LeaseHandle, LockError> {
+    acquire_resolved(manager, keys, &resolved(options)).await
+}
+
+fn resolved(options: &CallOptions) -> ResolvedOptions {
+    ResolvedOptions::new(options, DEFAULT_TTL, None, &Key::from("k")).unwrap()
+}
+
+async fn acquire_resolved(
+    manager: &Arc<ManagerInner>,
+    keys: &str,
+    options: &ResolvedOptions,
+) -> Result<LeaseHandle, LockError> {
     let keys = Keys::from(keys.chars().map(|key| Key::from(key.to_string())).collect::<Vec<_>>());
-    let options = ResolvedOptions::new(options, DEFAULT_TTL, None, keys.first()).unwrap();
-    match manager.acquirer(keys.first()).unwrap().acquire(&keys, &options).await? {
+    match manager.acquirer(keys.first()).unwrap().acquire(&keys, options).await? {
         Acquisition::Lease(lease) => Ok(lease),
         Acquisition::Cached(record) => panic!("{record}"),
     }
+}
+
+/// Options that wait long for a holder, with an `outage_timeout`.
+fn with_outage_timeout(timeout: Duration) -> ResolvedOptions {
+    let mut options = resolved(&waiting(LONG));
+    options.wait.outage = timeout;
+    options
+}
+
+/// A server with wait queues that always refuses after `latency`.
+fn refusing(latency: Duration) -> MockBackend {
+    let refusal = || Ok(Acquired::refused(StoredLock::unknown(None)));
+    let mut backend = MockBackend::default().acquires((0..1_000).map(|_| (latency, refusal())));
+    backend.has_wait_queues = true;
+    backend
 }
 
 /// Returns a lease on `k`, without a request.
@@ -142,10 +169,29 @@ async fn waiter_retries_unreachable_backend_until_wait_ends() {
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!(took, ms(2_000));
     assert!(sent.len() > 5, "{sent:?}");
-    let back_up = MockBackend::default().acquires([(AT_ONCE, unsent()), (AT_ONCE, Ok(granted()))]);
-    let (outcome, _, sent) = call(back_up, &waiting(ms(2_000))).await;
-    outcome.unwrap();
-    assert_eq!(sent, [0, 10]);
+    for kind in [
+        BackendErrorKind::Transient,
+        BackendErrorKind::Unconfirmed,
+        BackendErrorKind::Overloaded,
+    ] {
+        let replies = [failed(kind, Applied::No), Ok(granted())].map(|reply| (AT_ONCE, reply));
+        let (outcome, _, sent) = call(MockBackend::default().acquires(replies), &waiting(ms(2_000))).await;
+        outcome.unwrap();
+        assert_eq!(sent, [0, 10], "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_timeout_allows_for_slow_reply() {
+    // A reply may take 700 ms, or four round trips.
+    for (latency, limit) in [(10, 1_700), (250, 2_000)] {
+        let (_backend, manager) = MockBackend::default().manager();
+        active_leases(&manager).background.latency.record(ms(latency));
+        let began = Instant::now();
+        let outcome = acquire_resolved(&manager, "k", &with_outage_timeout(ms(1_000))).await;
+        assert!(outcome.map(drop).unwrap_err().is_unavailable());
+        assert_eq!(began.elapsed(), ms(limit));
+    }
 }
 
 #[tokio::test(start_paused = true)]

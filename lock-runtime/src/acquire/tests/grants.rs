@@ -137,6 +137,22 @@ async fn hand_off_requires_quarter_of_ttl_left() {
     }
 }
 
+/// The waiter would forget one of its two claims, and nobody would release that.
+#[tokio::test(start_paused = true)]
+async fn lease_is_not_handed_off_to_waiter_with_request_in_flight() {
+    let first = Fence::from(100);
+    let two = Acquired::granted(Fences { first, count: 2 });
+    let replies = [(10, BUSY), (50, two), (100, granted())].map(|(delay, reply)| (ms(delay), Ok(reply)));
+    let ((backend, manager), began) = (MockBackend::default().acquires(replies).manager(), Instant::now());
+    let call = async |start, wait| {
+        sleep(ms(start)).await;
+        acquire(&manager, &waiting(ms(wait))).await.unwrap().inner().fence.get()
+    };
+    // The second call makes its last attempt after 25 ms.
+    assert_eq!(tokio::join!(call(0, 1_000), call(5, 20)), (100, 7));
+    assert_eq!(backend.released(began).first(), Some(&60));
+}
+
 #[tokio::test(start_paused = true)]
 async fn handed_off_lease_renews_within_quarter_of_remaining_time() {
     let ((backend, manager), options) = (granting_two(AT_ONCE), waiting(LONG).ttl(ms(4_000)));

@@ -154,6 +154,18 @@ async fn queued_waiter_acquires_nothing_until_contended_keys_are_free() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn each_request_names_awaited_key_by_its_own_index() {
+    let (backend, manager) = with_wait_queues(replying(10, [free(1), held(), held()])).manager();
+    assert!(
+        timeout(ms(100), acquire_all(&manager, "ab", &waiting(LONG)))
+            .await
+            .is_err()
+    );
+    let look_at_b = backend.parameters.lock().unwrap()[2].queue.unwrap();
+    assert_eq!(look_at_b.waits_for, WaitsFor::Key(0));
+}
+
 /// A late release could end a later lease with the same claim, so the call needs a new claim.
 #[tokio::test(start_paused = true)]
 async fn waiter_keeps_claim_only_after_confirmed_release() {

@@ -3,13 +3,10 @@
 use futures_util::future::join_all;
 
 use super::*;
-
-/// A server with wait queues that always refuses after `latency`.
-fn refusing(latency: Duration) -> MockBackend {
-    let mut backend = MockBackend::default().acquires((0..1_000).map(|_| (latency, Ok(BUSY))));
-    backend.has_wait_queues = true;
-    backend
-}
+use crate::acquire::polls::Polls;
+use crate::backend::Coverage;
+use crate::lease::active_leases::Waiters as _;
+use crate::manager::mock_backend::claim;
 
 #[tokio::test(start_paused = true)]
 async fn only_first_waiter_polls_twice_per_second() {
@@ -272,4 +269,65 @@ async fn second_waiter_reports_held_key_and_remaining_ttl() {
     assert_eq!(backend.acquired(began), [0, 0, 500]);
     let holder = error.holder().unwrap();
     assert_eq!((holder.key().as_str(), holder.remaining()), ("k", ms(8_800)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_behind_local_holder_names_it_in_conflict() {
+    let (_backend, manager) = MockBackend::default().acquires([(ms(10), Ok(granted()))]).manager();
+    let options = waiting(ms(50));
+    let (holder, waiter) = tokio::join!(biased; acquire(&manager, &options), acquire(&manager, &options));
+    let (value, error) = (
+        holder.unwrap().inner().claim.value.text(),
+        waiter.map(drop).unwrap_err(),
+    );
+    assert_eq!(error.holder().unwrap().token(), crate::holder::token_of(&value));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_with_outage_timeout_sends_own_request_if_reply_is_overdue() {
+    // A reply is overdue 1.2 s after the last one, or after the pause that follows a grant.
+    let cases = [
+        (BUSY, ms(5_000), &[0, 300, 1_500][..]),
+        (granted(), ms(5_000), &[0, 400, 1_600]),
+        (BUSY, Duration::MAX, &[0, 300]),
+    ];
+    for (only_reply, outage_timeout, sent) in cases {
+        let mut backend = MockBackend::default().acquires([(ms(300), Ok(only_reply))]);
+        backend.has_wait_queues = true;
+        let ((backend, manager), began) = (backend.manager(), Instant::now());
+        let (patient, last) = (resolved(&waiting(LONG)), with_outage_timeout(outage_timeout));
+        let calls = [&patient, &patient, &last].map(|options| acquire_resolved(&manager, "k", options));
+        assert!(timeout(ms(4_000), join_all(calls)).await.is_err());
+        assert_eq!(backend.acquired(began), sent);
+    }
+}
+
+#[test]
+fn waiter_without_notifications_polls_fast_while_holder_changes() {
+    fastrand::seed(7);
+    let mut polls = Polls::new((ms(10), ms(400)));
+    let mut delay = |token: &str| {
+        let holder = StoredLock {
+            value: token.to_owned(),
+            ..StoredLock::unknown(None)
+        };
+        polls.delay(&holder, ms(1), Some(Coverage::OwnProcess))
+    };
+    assert!((0..20).map(|_| delay("first")).max() > Some(ms(100)));
+    assert_eq!(["second", "third"].map(delay), [ms(10); 2]);
+}
+
+/// The release of the waiter's claim starts after the removal, and must be the last word on it.
+#[tokio::test(start_paused = true)]
+async fn removed_waiter_is_no_longer_successor_of_release() {
+    let mut backend = MockBackend::default().acquires([(ms(10), Ok(granted()))]);
+    backend.has_wait_queues = true;
+    let ((_backend, manager), options) = (backend.manager(), waiting(LONG));
+    let mut calls = pin!(join_all([acquire(&manager, &options), acquire(&manager, &options)]));
+    assert!(timeout(ms(20), &mut calls).await.is_err());
+    let acquirer = manager.acquirer(&Key::from("k")).unwrap();
+    let successor = acquirer.queues.wake(&claim("token"), acquirer.clock().now()).unwrap();
+    assert!(successor.waiter.upgrade().is_some());
+    let _removed = acquirer.queues.with(|queues| queues.remove_if(|_| true));
+    assert!(successor.waiter.upgrade().is_none());
 }
