@@ -105,6 +105,28 @@ async fn closure_sees_loss_of_outer_lock() {
 }
 
 #[tokio::test]
+async fn loss_of_inner_lock_does_not_fail_outer_lease_or_guard() {
+    let locks = LockManager::in_memory();
+    let guard = locks.lock("guard").acquire().await.unwrap();
+    let body = async {
+        let others = [current().unwrap(), guard.lease().clone()];
+        let (report, reported) = tokio::sync::oneshot::channel();
+        let work = move || {
+            Handle::current().block_on(current().unwrap().lost());
+            report.send(others.map(|lease| lease.ensure_held().is_ok()))
+        };
+        let inner = async {
+            let closure = spawn_blocking(work);
+            locks.force_release("inner").await.unwrap();
+            closure.await
+        };
+        assert!(locks.lock("inner").run(inner).await.unwrap_err().is_lost());
+        soon("the closure's end", reported).await.unwrap()
+    };
+    assert_eq!(locks.lock("outer").run(body).await.unwrap(), [true; 2]);
+}
+
+#[tokio::test]
 async fn inner_lease_is_held_while_outer_body_continues_after_loss() {
     let locks = LockManager::in_memory();
     let check = || current().unwrap().ensure_held();

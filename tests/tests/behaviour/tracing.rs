@@ -120,6 +120,20 @@ async fn lost_lease_logs_warning_with_reason() {
 }
 
 #[tokio::test]
+async fn result_that_is_not_cached_logs_warning() {
+    Traces::of_process();
+    let (locks, key) = (LockManager::in_memory(), "traced result");
+    let body = async {
+        locks.force_release(key).await.unwrap();
+        current_lease().lost().await;
+        Ok::<u32, ()>(7)
+    };
+    let call = locks.lock(key).continue_when_lost().run_once(TIMEOUT, body);
+    assert_eq!(call.await.unwrap(), Ok(7));
+    until_warning(key, "may not have been cached").await;
+}
+
+#[tokio::test]
 async fn successful_call_logs_no_warning() {
     Traces::of_process();
     each_backend(async |fixture| {
