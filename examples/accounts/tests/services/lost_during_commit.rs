@@ -2,8 +2,8 @@
 
 use std::future::pending;
 use std::pin::pin;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use accounts::{Error, book, pay};
@@ -178,26 +178,24 @@ async fn body_is_not_polled_after_failed_commit() {
 
 #[tokio::test]
 async fn commit_long_before_loss_excuses_no_poll() {
-    let (bank, probe) = (Bank::open().await, Probe::default());
-    let blocker = bank.block_commits().await;
-    let body = async {
-        let commit = probe.book(&bank.pool).await?.commit();
+    let (bank, probe) = (Bank::open().await, Arc::new(Probe::default()));
+    let (blocker, pool, own) = (bank.block_commits().await, bank.pool.clone(), Arc::clone(&probe));
+    let body = async move {
+        let commit = own.book(&pool).await?.commit();
         timeout(Duration::ZERO, commit).await.unwrap_err();
         drop(blocker);
-        probe.keep_working::<sqlx::Result<()>>().await
+        own.keep_working::<sqlx::Result<()>>().await
     };
-    let mut call = pin!(bank.locks.lock(KEY).run(body));
-    let committed = async {
-        eventually("the connection is back", SOON, async || {
-            probe.steps() > 0 && bank.pool.num_idle() == 1
-        })
-        .await;
-        sleep(MOMENT).await;
-    };
-    poll_until(&mut call, committed).await;
+    // In the test's own task, each of the test's timers would poll the body.
+    let call = tokio::spawn(bank.locks.lock(KEY).run(body));
+    eventually("the connection is back", SOON, async || {
+        probe.steps() > 0 && bank.pool.num_idle() == 1
+    })
+    .await;
+    sleep(MOMENT).await;
     let steps = probe.steps();
     probe.lose(&bank).await;
-    assert!(call.await.unwrap_err().is_lost());
+    assert!(call.await.unwrap().unwrap_err().is_lost());
     assert_eq!((probe.steps(), &*bank.receipts()), (steps, "1"));
 }
 

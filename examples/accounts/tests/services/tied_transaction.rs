@@ -184,6 +184,32 @@ async fn committed_result_notifies_all_waiting_processes() {
 }
 
 #[tokio::test]
+async fn lease_is_handed_off_after_its_transaction_has_committed() {
+    let bank = Bank::open().await;
+    let other = LockManager::connect(bank.server.url()).await.unwrap();
+    // A busy machine can miss the 100 ms in which a lease is handed off.
+    eventually("a lease is handed off", SOON * 3, async || {
+        let holder = other.lock("order").wait(SOON).acquire().await.unwrap();
+        let call = || {
+            bank.locks.lock("order").wait(SOON).run(Box::pin(async {
+                let transaction = TiedTransaction::begin(&bank.pool).await.unwrap();
+                transaction.commit().await.unwrap();
+                current().unwrap().fence().get()
+            }))
+        };
+        let release = async {
+            let count_waiters = async || other.inspect("order").await.unwrap().unwrap().waiters();
+            eventually("both calls wait", SOON, async || count_waiters().await == 2).await;
+            drop(holder);
+        };
+        let (first, next, ()) = tokio::join!(biased; call(), call(), release);
+        // The server's own tokens follow its clock, in microseconds.
+        next.unwrap() == first.unwrap() + 1
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn begin_after_loss_fails_and_leaves_connection_usable() {
     let bank = Bank::open().await;
     let other = LockManager::connect(bank.server.url()).await.unwrap();
