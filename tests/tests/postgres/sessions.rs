@@ -17,8 +17,9 @@ async fn lock_requests_fail_no_serializable_transaction() {
     // The server has room to track ten serializable transactions for each connection.
     server.set("max_connections", "20");
     let (url, locks) = (server.url(), connect(&server.url()).await);
-    let _report = session(&url, "BEGIN READ ONLY; TABLE y").await;
     let application = session(&url, "BEGIN; SELECT 1").await;
+    // The server tracks a read-only transaction only if one that may write is already open.
+    let _report = session(&url, "BEGIN READ ONLY; TABLE y").await;
     session(&url, "UPDATE x SET n = 1").await;
     for _ in 0..400 {
         hold(&locks, "a").await.release().await.unwrap();
