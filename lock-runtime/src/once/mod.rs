@@ -7,6 +7,7 @@ mod request;
 use std::future::Future;
 use std::ops::ControlFlow::Continue;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 
 use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
@@ -113,7 +114,7 @@ impl LockManager {
         // success would not be cached, and the next call would run the body again.
         if let Ok(output) = &outcome
             && (result_codec.is_success)(output)
-            && pending.committed.get().is_none()
+            && !pending.is_tied.load(Ordering::Acquire)
         {
             // With `OnLost::Abort`, a body that has lost its lease has no output.
             if options.on_lost == OnLost::Continue && handle.as_ref().and_then(LeaseHandle::finish).is_some() {

@@ -5,10 +5,10 @@
 //! {"function":"shop::charge","fingerprint":"9f86d0…","ttl_ms":86400000,"value":{"receipt":7}}
 //! ```
 //!
-//! Do not add a timestamp: `Tie::with_result` and the release both send the record, and the server
-//! compares the two copies to tell a repeat from a different result.
+//! Do not add a timestamp: the server compares records to tell a repeat from a different result.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use serde_json::json;
@@ -164,9 +164,12 @@ impl ResultSpec {
 /// A result to be cached when the lease is released.
 pub(crate) struct PendingResult {
     pub(crate) spec: ResultSpec,
-    /// Set once the body has returned `Ok`, unless its value is already `committed`. Cleared
-    /// if it is stored before the release.
+    /// Set once the body has returned `Ok`, unless the result `is_tied`. Cleared if it is stored
+    /// before the release.
     pub(crate) record: Mutex<Option<String>>,
+    /// True once a value was given to a tie. Only its transaction may store the result then. After
+    /// a rollback or a failover, a release would store a result whose effect does not exist.
+    pub(crate) is_tied: AtomicBool,
     /// The value that a tied transaction has stored, once the server has confirmed the commit.
     pub(crate) committed: OnceLock<Box<RawValue>>,
     /// Cancelled when the request that stores the record and releases the lock has ended.
@@ -178,6 +181,7 @@ impl PendingResult {
         Self {
             spec,
             record: Mutex::new(None),
+            is_tied: AtomicBool::new(false),
             committed: OnceLock::new(),
             released: CancellationToken::new(),
         }

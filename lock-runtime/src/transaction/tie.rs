@@ -1,6 +1,7 @@
 //! `Tie`: lets a PostgreSQL transaction commit only if no other holder has taken over the lock.
 
 use std::fmt;
+use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -84,7 +85,8 @@ impl Tie {
 
     /// Returns a tie that also caches `value` as the result of a function with the option `once`.
     /// Run [`Tie::SQL`] with the returned tie right before the commit. Your changes and the cached
-    /// result are then committed atomically, even if the process is killed.
+    /// result are then committed atomically, even if the process is killed. If the transaction does
+    /// not commit, nothing is cached, even if the body returns `Ok`.
     ///
     /// `value` is the `T` that the function returns in `Ok`. Once the transaction has committed,
     /// later calls get `value`, whatever the body returns afterwards. If the key already has a
@@ -130,6 +132,7 @@ impl Tie {
                 "the value does not match the function's `Ok` type, or does not round-trip through serde: {error}"
             ))
         })?;
+        pending.is_tied.store(true, Ordering::Release);
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
         Ok((
             Self::new(&self.lease, self.fence, Some(StoreResult { result, result_ms })),

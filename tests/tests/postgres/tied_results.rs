@@ -47,8 +47,23 @@ async fn committed_result_is_cached_whatever_body_returns() {
             assert!(matches!(other, Err(Failed::Lock(LockError::ResultMismatch { .. }))));
             assert!(locks.forget("payment").await.unwrap());
         }
-        pay(locks, 5, &client, "ROLLBACK", None).await.unwrap_err();
-        assert!(!locks.forget("payment").await.unwrap());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn release_does_not_store_result_that_its_transaction_has_lost() {
+    const FAILOVER: &str = "COMMIT; DELETE FROM distributed_lock.expiring_value WHERE kind = 'result'";
+    each_way(async |fixture| {
+        let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
+        for (end, returned) in [
+            ("ROLLBACK", None),
+            ("ROLLBACK", Some(RECEIPT)),
+            (FAILOVER, Some(RECEIPT)),
+        ] {
+            assert_eq!(pay(locks, 5, &client, end, returned).await.ok(), returned);
+            assert!(!locks.forget("payment").await.unwrap(), "{end}");
+        }
     })
     .await;
 }

@@ -658,14 +658,11 @@ DECLARE
   released jsonb;
 BEGIN
   -- A tied transaction holds `result_lock` while it caches a result, and waiting for it would delay
-  -- all of the manager's requests. If it is the call's own transaction, its end decides whether
-  -- the work was done. If it is a successor's, which may roll back, the client must try again.
-  IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
-    PERFORM store_result(lock_name, request);
-  ELSIF NOT EXISTS (SELECT FROM holder WHERE name = lock_name AND token = (request->>'token')::uuid)
-  THEN
+  -- all of the manager's requests. It may roll back, so the client must try again.
+  IF NOT pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     RETURN '{"is_blocked": true}';
   END IF;
+  PERFORM store_result(lock_name, request);
   IF request->>'keep_ms' IS NOT NULL THEN
     released := release(request, clock);
   END IF;
