@@ -444,6 +444,11 @@ impl ResolvedOptions {
         key: &Key,
     ) -> Result<Self, LockError> {
         let invalid = |option, reason: &str| LockError::invalid_option(Some(key), option, reason);
+        if let Some(max_hold) = options.max_hold.filter(|max_hold| *max_hold < MIN_TTL) {
+            let reason = format!("{max_hold:?} is shorter than any ttl; use at least {MIN_TTL:?}");
+            return Err(invalid("max_hold", &reason));
+        }
+        let default_ttl = default_ttl.min(options.max_hold.unwrap_or(Duration::MAX));
         // Servers count in milliseconds, and the local deadline must not be later than theirs.
         let ttl = whole_millis(options.ttl.unwrap_or(default_ttl));
         check_ttl(ttl).map_err(|reason| invalid("ttl", &reason))?;

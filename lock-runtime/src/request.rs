@@ -237,8 +237,8 @@ impl LockRequest {
     }
 
     /// Limits how long the lease is renewed, counted from the acquire. After this time the lease is
-    /// lost ([`LostReason::MaxHold`](crate::LostReason::MaxHold)). Must be at least the ttl.
-    /// Default: no limit.
+    /// lost ([`LostReason::MaxHold`](crate::LostReason::MaxHold)). Must be at least an explicit
+    /// [`ttl`](Self::ttl); the default ttl is shortened to fit. Default: no limit.
     ///
     /// ```
     /// use std::time::Duration;

@@ -100,16 +100,23 @@ fn wait_and_max_hold_accept_100_years() {
     key = "stored", on_conflict = "queue", delay = Duration::from_secs(hours * 3600), manager = locks
 )]
 async fn stored_for(#[state] locks: &LockManager, hours: u64) -> Result<Outcome<u64>, LockError> {
-    Ok(Outcome::Done(hours))
+    // Fails, because the key is empty.
+    locks.lock("").acquire().await.map(|_| Outcome::Done(hours))
 }
 
 #[tokio::test]
-async fn delay_expression_schedules_job_and_is_validated() {
+async fn delay_expression_schedules_retry_and_is_validated() {
     let locks = LockManager::in_memory();
-    let _guard = locks.lock("stored").acquire().await.unwrap();
+    let guard = locks.lock("stored").acquire().await.unwrap();
     let ticket = stored_for(&locks, 5).await.unwrap().ticket().unwrap();
-    let call = locks.queue().get(ticket).await.unwrap().unwrap();
-    let rests = call
+    guard.release().await.unwrap();
+    let job = async || locks.queue().get(ticket).await.unwrap().unwrap();
+    let failure = eventually("the job fails", lock_tests::TIMEOUT, async || {
+        job().await.last_error().is_some()
+    });
+    locks.worker().state(locks.clone()).run_until(failure).await.unwrap();
+    let rests = job()
+        .await
         .next_attempt_at()
         .unwrap()
         .duration_since(SystemTime::now())
@@ -187,4 +194,19 @@ async fn out_of_range_duration_returns_invalid_option() {
         assert_eq!(error.key().unwrap().as_str(), "job");
     }
     assert_eq!(shop.ran.get(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn max_hold_shortens_default_ttl() {
+    let locks = LockManager::in_memory();
+    for (max_hold, ttl) in [(10, 10), (60, 30)] {
+        let guard = locks
+            .lock("a")
+            .max_hold(Duration::from_secs(max_hold))
+            .acquire()
+            .await
+            .unwrap();
+        assert_eq!(locks.inspect("a").await.unwrap().unwrap().remaining().as_secs(), ttl);
+        assert_eq!(guard.lease().lost().await, lock_runtime::LostReason::MaxHold);
+    }
 }

@@ -248,16 +248,9 @@ async fn options_are_validated_against_default_ttl() {
     async fn renews(locks: &LockManager) -> Result<(), LockError> {
         Ok(())
     }
-    #[distributed_lock(key = "job", max_hold = "20s", manager = locks)]
-    async fn ends(locks: &LockManager) -> Result<(), LockError> {
-        Ok(())
-    }
     let fixture = Fixture::memory().await;
     let error = renews(fixture.manager()).await.unwrap_err();
     assert!(matches!(error, LockError::InvalidOption { .. }), "{error:?}");
-    let error = ends(fixture.manager()).await.unwrap_err();
-    assert!(matches!(error, LockError::InvalidOption { .. }), "{error:?}");
     let with_ttl = async |ttl| fixture.builder().default_ttl(ttl).connect().await.unwrap();
     renews(&with_ttl(ms(40_000)).await).await.unwrap();
-    ends(&with_ttl(ms(20_000)).await).await.unwrap();
 }
