@@ -29,7 +29,7 @@ macro_rules! compounds {
     ($($compound:ident $method:ident($($name:tt: $ty:ty),*) => $variant:expr;)*) => {$(
         type $compound = Compound;
         fn $method(self, $($name: $ty),*) -> Result<Compound, Error> {
-            Ok(Compound { variant: $variant, parts: Vec::new() })
+            Ok(Compound { variant: $variant, bytes: Vec::new(), parts: Vec::new() })
         }
     )*};
 }
@@ -93,22 +93,38 @@ impl Serializer for ValueSerializer {
 
 struct Compound {
     variant: Option<&'static str>,
-    /// The elements so far. For a map, keys and values alternate.
+    /// The first elements, for as long as each fits into a byte.
+    bytes: Vec<u8>,
+    /// The other elements. For a map, keys and values alternate.
     parts: Vec<Value>,
 }
 
 impl Compound {
+    fn push(&mut self, part: Value) {
+        match part.as_byte() {
+            Some(byte) if self.parts.is_empty() => self.bytes.push(byte),
+            _ => self.parts.push(part),
+        }
+    }
+
+    fn into_parts(self) -> impl Iterator<Item = Value> {
+        self.bytes.into_iter().map(Value::byte).chain(self.parts)
+    }
+
     fn into_seq(self) -> Result<Value, Error> {
-        Ok(in_variant(self.variant, Value::Seq(self.parts)))
+        if self.parts.is_empty() {
+            return Ok(in_variant(self.variant, Value::ByteSeq(self.bytes)));
+        }
+        Ok(in_variant(self.variant, Value::Seq(self.into_parts().collect())))
     }
 
     fn into_map(self) -> Result<Value, Error> {
-        let mut parts = self.parts.into_iter();
+        let (variant, mut parts) = (self.variant, self.into_parts());
         let entries = std::iter::from_fn(|| Some(Some(parts.next()?).zip(parts.next())));
         let entries = entries
             .collect::<Option<_>>()
             .ok_or_else(|| Error::custom("a `Serialize` implementation wrote a map key without a value"))?;
-        Ok(in_variant(self.variant, Value::Map(entries)))
+        Ok(in_variant(variant, Value::Map(entries)))
     }
 }
 
@@ -119,7 +135,8 @@ macro_rules! parts {
             type Error = Error;
 
             $(fn $method<T: Serialize + ?Sized>(&mut self, $($field: &'static str,)? value: &T) -> Result<(), Error> {
-                self.parts.extend([$(to_value($field)?,)? to_value(value)?]);
+                $(self.push(to_value($field)?);)?
+                self.push(to_value(value)?);
                 Ok(())
             })*
 
@@ -138,4 +155,21 @@ parts! {
     SerializeMap { serialize_key() serialize_value() } => into_map;
     SerializeStruct { serialize_field(field) } => into_map;
     SerializeStructVariant { serialize_field(field) } => into_map;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_sequence_of_bytes_is_packed() {
+        assert_eq!(to_value(&vec![7_u8, 255]).unwrap(), Value::ByteSeq(vec![7, 255]));
+        let mixed = [7, 256, 8];
+        assert_eq!(to_value(&mixed).unwrap(), Value::Seq(mixed.map(Value::Unsigned).into()));
+        let map = std::collections::BTreeMap::from([(1, 2)]);
+        assert_eq!(
+            to_value(&map).unwrap(),
+            Value::Map(vec![(Value::byte(1), Value::byte(2))])
+        );
+    }
 }

@@ -33,6 +33,9 @@ pub enum Value {
     Bytes(Vec<u8>),
     /// A sequence, or a tuple.
     Seq(Vec<Value>),
+    /// A sequence of integers from 0 to 255. serde writes a `Vec<u8>` as a sequence, which would
+    /// take 32 times its size as a `Seq`.
+    ByteSeq(Vec<u8>),
     /// The entries of a map, in the order in which they were written.
     Map(Vec<(Value, Value)>),
 }
@@ -40,6 +43,10 @@ pub enum Value {
 impl Value {
     pub(super) fn signed(number: i128) -> Self {
         u128::try_from(number).map_or(Self::Negative(number), Self::Unsigned)
+    }
+
+    pub(super) fn byte(byte: u8) -> Self {
+        Self::Unsigned(byte.into())
     }
 
     pub(super) fn float(number: f64) -> Self {
@@ -73,7 +80,7 @@ impl Value {
         }
     }
 
-    fn as_byte(&self) -> Option<u8> {
+    pub(super) fn as_byte(&self) -> Option<u8> {
         let Self::Unsigned(number) = self else { return None };
         u8::try_from(*number).ok()
     }
@@ -90,12 +97,8 @@ impl Value {
             Self::Float(bits) => ('f', bits.to_be_bytes().into()),
             Self::String(text) => ('t', text.clone().into()),
             Self::Bytes(bytes) => ('y', bytes.clone()),
-            // serde writes a `Vec<u8>` as a sequence, and a request body can have millions of
-            // bytes.
-            Self::Seq(elements) => match elements.iter().map(Self::as_byte).collect() {
-                Some(bytes) => ('o', bytes),
-                None => ('l', elements.iter().flat_map(Self::canonical).collect()),
-            },
+            Self::ByteSeq(bytes) => ('o', bytes.clone()),
+            Self::Seq(elements) => ('l', elements.iter().flat_map(Self::canonical).collect()),
             Self::Map(entries) => {
                 let entries = entries
                     .iter()
@@ -117,6 +120,7 @@ impl Value {
             parts
         }
         match self {
+            Self::ByteSeq(bytes) => Self::ByteSeq(sort(bytes.into_iter())),
             Self::Seq(elements) => Self::Seq(sort(elements.into_iter().map(Self::sorted))),
             Self::Map(entries) => Self::Map(sort(entries.into_iter().map(|(k, v)| (k.sorted(), v.sorted())))),
             scalar => scalar,
@@ -136,6 +140,7 @@ impl Serialize for Value {
             Self::Float(bits) => serializer.serialize_f64(f64::from_bits(*bits)),
             Self::String(text) => serializer.serialize_str(text),
             Self::Bytes(bytes) => serializer.serialize_bytes(bytes),
+            Self::ByteSeq(bytes) => serializer.collect_seq(bytes),
             Self::Seq(elements) => serializer.collect_seq(elements),
             Self::Map(entries) => serializer.collect_map(entries.iter().map(|(key, value)| (key, value))),
         }
@@ -220,6 +225,7 @@ impl<'de> Deserializer<'de> for Value {
             Self::Float(bits) => visitor.visit_f64(f64::from_bits(bits)),
             Self::String(text) => visitor.visit_string(text),
             Self::Bytes(bytes) => visitor.visit_byte_buf(bytes),
+            Self::ByteSeq(bytes) => SeqDeserializer::new(bytes.into_iter().map(Self::byte)).deserialize_any(visitor),
             Self::Seq(elements) => SeqDeserializer::new(elements.into_iter()).deserialize_any(visitor),
             Self::Map(entries) => MapDeserializer::new(entries.into_iter()).deserialize_any(visitor),
         }
