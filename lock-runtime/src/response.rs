@@ -89,7 +89,8 @@ impl LockError {
             #[cfg(feature = "once")]
             Kind::Mismatch => "the idempotency key was already used for a different request",
             Kind::Internal => {
-                let error = crate::error::with_sources(self);
+                use crate::telemetry::redaction;
+                let error = redaction::shown_error(self, redaction::is_wanted());
                 tracing::error!(error, "request failed with a lock error");
                 "internal server error"
             }

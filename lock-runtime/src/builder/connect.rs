@@ -69,6 +69,9 @@ impl LockManagerBuilder {
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
         (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
         (context.redact_keys, context.hand_off) = (self.redact_keys, self.hand_off);
+        if self.redact_keys {
+            crate::telemetry::redaction::record_wanted();
+        }
         (context.wait_for_release, context.outage_timeout) = (self.wait_for_release, self.outage_timeout);
         #[cfg(feature = "queue")]
         {

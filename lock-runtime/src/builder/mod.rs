@@ -350,7 +350,9 @@ impl LockManagerBuilder {
 
     /// Replaces the lock key with a hash in `tracing` spans and events. Default: false.
     ///
-    /// A key has the same hash until the process ends. Errors still contain the key itself.
+    /// A key has the same hash until the process ends. Errors still contain the key itself. So the
+    /// errors of jobs and schedules are not logged; the CLI shows them. An error that becomes a
+    /// response is logged with the hash if any manager of the process has this setting.
     ///
     /// ```
     /// use lock_runtime::LockManager;

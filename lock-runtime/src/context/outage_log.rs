@@ -14,7 +14,8 @@ use crate::context::ManagerContext;
 use crate::duration::millis;
 use crate::key::Key;
 use crate::sync::Mutex;
-use crate::telemetry::{Telemetry, shown};
+use crate::telemetry::Telemetry;
+use crate::telemetry::redaction::{shown, shown_reason};
 
 /// Acquires must keep failing for this long before an outage is reported. A brief failure is
 /// normal, because servers and proxies close idle connections.
@@ -81,6 +82,7 @@ impl ManagerContext {
             }
             (since, std::mem::replace(&mut state.is_logged, true))
         };
+        let reason = shown_reason(reason, key, self.redact_keys);
         let key = key.map(|key| display(shown(key, self.redact_keys)));
         let held_leases = self.held_leases.len();
         let failing_leases = outage.failing(FailingOperation::Lease);

@@ -20,6 +20,7 @@ use crate::lease::release::PendingRelease;
 use crate::options::{CallOptions, Caller};
 use crate::request::LockRequest;
 use crate::sync::Mutex;
+use crate::telemetry::redaction::shown_error;
 
 impl LockRequest {
     /// Leader election: campaigns for the lock in the background, and returns at once. Use it if
@@ -288,7 +289,7 @@ impl Campaign {
                         drop(self.step_down());
                     }
                     Err(LockError::ShutDown { .. }) => return,
-                    Err(error) => candidate.back_off(&error.to_string()).await,
+                    Err(error) => candidate.back_off(&shown_error(&error, self.context.redact_keys)).await,
                 }
             }
         };

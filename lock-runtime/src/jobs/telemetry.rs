@@ -11,7 +11,7 @@ use crate::context::warnings::Warning;
 use crate::duration::millis;
 use crate::key::Key;
 use crate::manager::LockManager;
-use crate::telemetry::shown;
+use crate::telemetry::redaction::{shown, unless_redacted};
 
 pub(super) fn stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
     debug!(key = %shown(key, redact), function, %ticket, "job enqueued");
@@ -34,16 +34,6 @@ pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob
         propagation.extract(&payload.trace, &span);
     }
     span
-}
-
-/// Returns `error`, or a placeholder if lock keys are redacted, because an error text may contain a
-/// lock key.
-fn unless_redacted(error: &str, redact: bool) -> &str {
-    if redact {
-        "(hidden, because `redact_keys` is on)"
-    } else {
-        error
-    }
 }
 
 /// Logs how a run of a job ended, and records the outcome in the run's span, `run`. There is no

@@ -4,11 +4,9 @@
 //! subscriber.
 
 pub(crate) mod metrics;
+pub(crate) mod redaction;
 
-use std::fmt;
-use std::hash::{BuildHasher, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use tracing::dispatcher::{self, Dispatch};
@@ -16,6 +14,7 @@ use tracing::field::Empty;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Span, debug, enabled, info_span, trace, warn};
 
+use self::redaction::{ShownKey, shown, shown_error, shown_reason, unless_redacted};
 use crate::duration::millis;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
@@ -134,6 +133,7 @@ impl Telemetry {
     #[cfg(feature = "once")]
     pub(crate) fn not_cached(&self, key: &Key, reason: &str, suppressed: u64) {
         self.emit(|subscriber| {
+            let reason = shown_reason(reason, Some(key), subscriber.redact);
             warn!(key = %subscriber.shown(key), reason, suppressed, "the call's result may not have been cached, so \
                 the next call with this key may run the body again");
         });
@@ -150,6 +150,7 @@ impl Telemetry {
     #[cfg(feature = "once")]
     pub(crate) fn value_not_stored(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
+            let reason = unless_redacted(reason, subscriber.redact);
             warn!(
                 key = %subscriber.shown(key), reason,
                 "the call's result cannot be serialized and read back, so later calls with this key return an error"
@@ -217,13 +218,15 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
 }
 
 pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str, suppressed: u64) {
+    let reason = shown_reason(reason, Some(key), redact);
     warn!(
         key = %shown(key, redact), reason, suppressed,
         "a request to the lock backend failed; retrying"
     );
 }
 
-pub(crate) fn store_watch_failed(reason: &str) {
+pub(crate) fn store_watch_failed(name: &str, reason: &str) {
+    let reason = shown_reason(reason, Some(&name.into()), redaction::is_wanted());
     warn!(
         reason,
         "could not watch the lock store for releases; waiting calls fall back to polling, which is slower"
@@ -231,6 +234,7 @@ pub(crate) fn store_watch_failed(reason: &str) {
 }
 
 pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, attempt: u32, error: &str, suppressed: u64) {
+    let error = unless_redacted(error, redact);
     warn!(
         key = %shown(key, redact), tick_ms, attempt, error, suppressed,
         "a periodic job failed; it will be retried if there is time before the next tick"
@@ -238,6 +242,7 @@ pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, attempt
 }
 
 pub(crate) fn tick_failed(key: &Key, redact: bool, tick_ms: u64, attempt: u32, error: &str) {
+    let error = unless_redacted(error, redact);
     warn!(
         key = %shown(key, redact), tick_ms, attempt, error,
         "a periodic job failed and has used up its `attempts` or its time; this tick will not run again"
@@ -261,16 +266,12 @@ pub(crate) fn schedule_differs(key: &Key, redact: bool, schedule: &str, stored: 
 
 /// Logs the error that has ended a periodic job or a worker.
 pub(crate) fn stopped(what: &str, error: &LockError, redact: bool) {
-    let error = match error.key().filter(|_| redact) {
-        Some(key) => error
-            .to_string()
-            .replace(&format!("`{key}`"), &shown(key, redact).to_string()),
-        None => error.to_string(),
-    };
+    let error = shown_error(error, redact);
     tracing::error!(error, "{what} has stopped, and will not run in this process");
 }
 
 pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason: &str, suppressed: u64) {
+    let reason = shown_reason(reason, Some(key), redact);
     warn!(
         key = %shown(key, redact), tick_ms, reason, suppressed,
         "could not record the success of a periodic job, so another replica may repeat the run; still trying to \
@@ -292,25 +293,4 @@ pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32)
         "the values of `permits` differ: this call has {permits}, but a holder of the lock has {others}; use the same \
          value everywhere, or ignore this if a deploy is changing it"
     );
-}
-
-pub(crate) fn shown(key: &Key, redact: bool) -> ShownKey<'_> {
-    ShownKey { key, redact }
-}
-
-pub(crate) struct ShownKey<'a> {
-    key: &'a Key,
-    redact: bool,
-}
-
-impl fmt::Display for ShownKey<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// The hasher is seeded randomly in each process, so that a key cannot be recovered by
-        /// hashing guesses.
-        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        if self.redact {
-            return write!(f, "#{:016x}", HASHER.hash_one(self.key.as_str()));
-        }
-        self.key.fmt(f)
-    }
 }

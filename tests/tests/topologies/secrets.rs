@@ -195,6 +195,46 @@ async fn redact_keys_hides_keys_in_traces() {
     assert!(keys.iter().all(|key| *key == keys[0]), "{keys:?}");
 }
 
+#[tokio::test]
+async fn redact_keys_hides_keys_in_logged_errors() {
+    use axum::response::IntoResponse;
+
+    const KEY: &str = "patient:mr-okafor";
+    let (traces, server) = (lock_tests::traces::Traces::of_process(), RedisServer::start());
+    let locks = LockManager::builder()
+        .url(server.url())
+        .redact_keys(true)
+        .connect()
+        .await
+        .unwrap();
+    server.cli(&["LPUSH", &format!("lock:{KEY}"), "other data"]);
+    let _campaign = locks.lock_all(["ward", KEY]).campaign().unwrap();
+    let schedule = locks
+        .lock("rounds")
+        .attempts(2)
+        .every(LONG * 1_000_000, |_| locks.lock(KEY).run(async {}));
+    let invalid = locks.lock(KEY).ttl(Duration::ZERO).acquire().await.unwrap_err();
+    for error in [
+        invalid,
+        lock_runtime::LockError::lost(KEY, lock_runtime::LostReason::Taken),
+    ] {
+        assert_eq!(error.into_response().status(), 500);
+    }
+    let lines = [
+        "request failed",
+        "stores other data",
+        "it will be retried",
+        "will not run again",
+    ];
+    let is_logged = |line: &&str| !traces.events(|event| event.fields.say(line)).is_empty();
+    lock_tests::poll_until(
+        schedule,
+        eventually("all are logged", TIMEOUT, async || lines.iter().all(is_logged)),
+    )
+    .await;
+    assert_not_traced("okafor");
+}
+
 /// Returns the keys in the spans of this owner's holds.
 fn spans_of(owner: &str) -> Vec<String> {
     let texts = collector::texts(Level::TRACE);

@@ -101,7 +101,7 @@ impl Shared {
                 Err(error) => {
                     let is_due = self.watch_warnings.lock().is_due(clock.now());
                     if is_due {
-                        telemetry::store_watch_failed(&error.reason);
+                        telemetry::store_watch_failed(&key.name, &error.reason);
                     }
                     if error.kind.is_final() {
                         WATCH_TIMEOUT

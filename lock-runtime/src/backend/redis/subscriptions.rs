@@ -18,6 +18,7 @@ use tokio::time::{Instant, interval_at, sleep, timeout};
 use uuid::Uuid;
 
 use super::client::endpoint::ServerLocator;
+use super::client::error::without_name;
 use super::reply::grant_message;
 use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
 use crate::backend::{BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
@@ -290,7 +291,7 @@ async fn update_subscriptions(
             }
         }
         Ok(Err(error)) => {
-            let reason = error.to_string();
+            let reason = without_name(&error);
             if error.code() == Some("NOPERM") && !subscriptions.has_warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     reason,

@@ -27,7 +27,10 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         Some(advice) => with_cause(advice, &error),
         None if advice == PERMISSIONS => match denied_command(&error) {
             Some(command) => format!("the Redis user lacks a permission to run {command} ({error}); {advice}"),
-            None => format!("the Redis user lacks a permission (cause: {error}); {advice}. {SCRIPT_PERMISSIONS}"),
+            None => format!(
+                "the Redis user lacks a permission (cause: {}); {advice}. {SCRIPT_PERMISSIONS}",
+                without_name(&error)
+            ),
         },
         None if advice == REFUSED => format!("{advice}: {error}"),
         None => format!("{advice} ({error})"),
@@ -37,6 +40,16 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         applied,
         reason,
         source: Some(Box::new(error)),
+    }
+}
+
+/// Returns the text of `error` without the key or channel that it denies. The text is logged, and
+/// the name may contain any key of a batch, which `redact_keys` could not find.
+pub(crate) fn without_name(error: &RedisError) -> String {
+    let text = error.to_string();
+    match text.split_once("to access the '") {
+        Some((start, _)) => format!("{start}to access a key or channel"),
+        None => text,
     }
 }
 

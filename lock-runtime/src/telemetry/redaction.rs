@@ -1,0 +1,65 @@
+//! Keeps lock keys out of spans and events (`redact_keys`).
+
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::error::{LockError, with_sources};
+use crate::key::Key;
+
+/// True once any manager of this process has `redact_keys`.
+static IS_WANTED: AtomicBool = AtomicBool::new(false);
+
+pub(crate) fn record_wanted() {
+    IS_WANTED.store(true, Ordering::Relaxed);
+}
+
+/// Returns whether to redact an event whose manager is unknown.
+pub(crate) fn is_wanted() -> bool {
+    IS_WANTED.load(Ordering::Relaxed)
+}
+
+pub(crate) fn shown(key: &Key, redact: bool) -> ShownKey<'_> {
+    ShownKey { key, redact }
+}
+
+/// Returns the text of a failed request for `key`. A server or a store may quote the key there.
+pub(crate) fn shown_reason(reason: &str, key: Option<&Key>, redact: bool) -> String {
+    match key.filter(|key| redact && !key.as_str().is_empty()) {
+        Some(key) => reason.replace(key.as_str(), &shown(key, redact).to_string()),
+        None => reason.to_owned(),
+    }
+}
+
+/// Returns the text of `error` and of its sources.
+pub(crate) fn shown_error(error: &LockError, redact: bool) -> String {
+    shown_reason(&with_sources(error), error.key(), redact)
+}
+
+/// Returns a text from the application's code, or a placeholder. Such a text may contain any key,
+/// such as that of a nested call.
+pub(crate) fn unless_redacted(text: &str, redact: bool) -> &str {
+    if redact {
+        "(hidden, because `redact_keys` is on)"
+    } else {
+        text
+    }
+}
+
+pub(crate) struct ShownKey<'a> {
+    key: &'a Key,
+    redact: bool,
+}
+
+impl fmt::Display for ShownKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// The hasher is seeded randomly in each process, so that a key cannot be recovered by
+        /// hashing guesses.
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        if self.redact {
+            return write!(f, "#{:016x}", HASHER.hash_one(self.key.as_str()));
+        }
+        self.key.fmt(f)
+    }
+}
