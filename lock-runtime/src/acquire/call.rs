@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::acquirer::Acquirer;
 use super::contended_keys::ContendedKeys;
 use super::grant::{Grant, MAX_FENCES, Timing};
+use super::own_releases::OwnReleases;
 use super::polls::{MAX_POLL_INTERVAL, Polls};
 use super::position::Position;
 use super::request::Request;
@@ -58,8 +59,7 @@ pub(super) struct AcquireCall<'a> {
     /// `Some` if the call's last request asked for a position in the server's wait queue.
     position: Option<Box<Position>>,
     contended: ContendedKeys,
-    /// This manager's releases of the same keys that were in flight when the call began.
-    earlier_releases: Vec<CancellationToken>,
+    own_releases: OwnReleases,
     /// Counts the call in the outage log while its requests fail.
     outage: FailingAcquire,
 }
@@ -117,7 +117,7 @@ impl<'a> AcquireCall<'a> {
             polls: Polls::new(options.backoff),
             position: None,
             contended: ContendedKeys::default(),
-            earlier_releases: Vec::new(),
+            own_releases: OwnReleases::default(),
             outage: FailingAcquire::default(),
         };
         call.arrive(started)?;
@@ -137,7 +137,7 @@ impl<'a> AcquireCall<'a> {
             changed: Arc::clone(&self.changed),
             _guards: (self.cancelled.clone().drop_guard(), context.tasks.token()),
         });
-        self.earlier_releases = self.acquirer.active_leases.releases.of(self.keys);
+        self.own_releases = OwnReleases::of(&self.acquirer.active_leases, self.keys);
         self.id = self.acquirer.queues.with(|queues| queues.insert(waiter));
         // Check this after the insert, so that a shutdown that begins now cannot miss the call.
         if context.is_closed_to(self.options.caller) {
@@ -169,7 +169,9 @@ impl<'a> AcquireCall<'a> {
             if status.is_woken || (status.polls && now >= due) {
                 return Ok(None);
             }
-            if let Some(last_reply) = status.last_reply {
+            if let Some(last_reply) = status.last_reply
+                && !(status.polls && self.limits.waits_for_own_release())
+            {
                 if now >= self.limits.deadline {
                     // Without a recent conflict, the call makes a last attempt.
                     return self.recent_conflict(last_reply).map_or(Ok(None), Err);
@@ -292,7 +294,7 @@ impl<'a> AcquireCall<'a> {
     /// Sends one acquire request.
     pub(super) async fn request(&mut self) -> Result<Reply, LockError> {
         let (acquirer, sent) = (self.acquirer, self.now());
-        self.earlier_releases.retain(|release| !release.is_cancelled());
+        self.own_releases.begin_request();
         let outgoing = match self.start_request(sent)? {
             Start::HandedOff(grant) => return Ok(Reply::Granted(grant)),
             Start::Send(outgoing) => outgoing,
@@ -457,9 +459,9 @@ impl<'a> AcquireCall<'a> {
 
     /// Handles a refusal: joins the queue of the held key, or returns a conflict if the wait is
     /// over.
-    pub(super) async fn wait_or_give_up(&mut self, refusal: Refusal, timing: Timing) -> Result<(), LockError> {
+    pub(super) fn wait_or_give_up(&mut self, refusal: &Refusal, timing: Timing) -> Result<(), LockError> {
         self.limits.record_refusal();
-        self.contended.record(&refusal, timing.latency(), timing.replied);
+        self.contended.record(refusal, timing.latency(), timing.replied);
         // This poll has still found the position, so a grant that names it comes after the poll.
         if let Some((position, number)) = self.position.as_mut().zip(refusal.request_number) {
             position.request.request_number = number;
@@ -483,7 +485,7 @@ impl<'a> AcquireCall<'a> {
         }
         self.next_request = timing.replied;
         if timing.replied >= self.limits.deadline {
-            return self.wait_for_own_releases(holder, timing).await;
+            return self.after_last_refusal(refusal, holder, timing);
         }
         // A call that does not wait in the right queues yet asks again at once, if it is first.
         let position = self.position.as_ref().filter(|position| {
@@ -512,18 +514,16 @@ impl<'a> AcquireCall<'a> {
         })
     }
 
-    /// The last refusal may come from a lock that this manager is still releasing. In that case,
-    /// waits for the release, so that the call can try again. Otherwise returns the conflict.
-    async fn wait_for_own_releases(&mut self, holder: StoredLock, timing: Timing) -> Result<(), LockError> {
-        let releases = std::mem::take(&mut self.earlier_releases);
-        if releases.is_empty() {
+    /// Returns the conflict, unless the call may have met a release of its own manager.
+    fn after_last_refusal(&mut self, refusal: &Refusal, holder: StoredLock, timing: Timing) -> Result<(), LockError> {
+        if !self.own_releases.may_explain(refusal, &self.acquirer.active_leases) {
             return Err(self.conflict(Some(holder)));
         }
-        let limit = self.now().plus(REPLY_GRACE.max(timing.latency() * 2));
-        for release in releases {
-            let _ended_or_slow = self.acquirer.background().timeout_at(limit, release.cancelled()).await;
+        let reason = "the server has not confirmed this process's earlier release of the lock; try again shortly";
+        match self.limits.after_own_release(timing, self.reply_grace()) {
+            AfterFailure::ReturnConflict => Err(self.conflict(Some(holder))),
+            next => self.retry_or_return(next, BackendError::transient(reason)),
         }
-        Ok(())
     }
 
     /// Schedules the next request after a failure, or returns the error.
@@ -545,6 +545,7 @@ impl<'a> AcquireCall<'a> {
         })?;
         self.position = None;
         self.replace_claim()?;
+        self.own_releases.record_failure();
         let next = self.limits.after_failure(failure.kind, timing, self.now());
         self.retry_or_return(next, failure)
     }

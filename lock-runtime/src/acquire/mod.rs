@@ -10,6 +10,7 @@ mod hand_off;
 #[cfg(feature = "once")]
 mod large_results;
 mod multi_key;
+mod own_releases;
 mod polls;
 mod position;
 mod request;
@@ -60,7 +61,7 @@ impl Acquirer {
                     }
                 }
                 Reply::Cached(record) => return Ok(Acquisition::Cached(record)),
-                Reply::Refused(refusal, timing) => call.wait_or_give_up(refusal, timing).await?,
+                Reply::Refused(refusal, timing) => call.wait_or_give_up(&refusal, timing)?,
                 Reply::Failed(failure, timing) => call.retry_or_give_up(failure, timing)?,
             }
         }

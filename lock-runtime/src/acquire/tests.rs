@@ -356,6 +356,8 @@ async fn waiter_polled_after_timeout_gets_last_attempt() {
             (ms(40), Ok(if is_busy { BUSY } else { granted() })),
             (ms(40), Ok(last)),
         ];
+        // The call asks again while the release of its unseen grant is in flight.
+        let replies = replies.into_iter().chain((0..20).map(|_| (ms(40), Ok(BUSY))));
         let (_backend, manager) = MockBackend::default().acquires(replies).manager();
         let mut call = pin!(acquire(&manager, &options));
         assert!(call.as_mut().now_or_never().is_none());
@@ -436,17 +438,23 @@ async fn split_votes_are_retried_for_whole_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_refused_during_local_release_retries_after_it() {
-    // The call waits for the release for at most 700 ms, or two round trips.
-    for (latency, release_takes, sent_again) in [(10, 300, 300), (10, 1_000, 710), (400, 2_000, 1_200)] {
-        let (backend, manager) = MockBackend::default()
-            .acquires([BUSY, granted()].map(|reply| (ms(latency), Ok(reply))))
+async fn refused_call_asks_again_until_own_release_has_ended() {
+    // The options, how long the release takes, whether that is an outage, and when the call ends.
+    for (options, release_takes, is_outage, ends) in [
+        (CallOptions::fail(), 300, false, 300..1_000),
+        (CallOptions::fail(), 60_000, true, 3_000..5_000),
+        (waiting(ms(5)), 300, false, 300..1_000),
+        (waiting(ms(5)), 60_000, false, 700..1_000),
+    ] {
+        let (_backend, manager) = MockBackend::default()
+            .acquires((0..50).map(|_| (ms(10), Ok(BUSY))))
             .releases([(ms(release_takes), Ok(Released::Done))])
             .manager();
         let began = Instant::now();
         drop(holding(&manager, &CallOptions::fail()));
-        let _lease = acquire(&manager, &CallOptions::fail()).await.unwrap();
-        assert_eq!(backend.acquired(began), [0, sent_again]);
+        let error = acquire(&manager, &options).await.err().unwrap();
+        assert_eq!((error.is_unavailable(), error.is_conflict()), (is_outage, !is_outage));
+        assert!(ends.contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) struct TimeLimits {
     /// The start of the current outage.
     failing_since: Option<BootInstant>,
     was_refused: bool,
+    /// The first request that was refused after the deadline, perhaps by a release of this manager.
+    met_own_release: Option<Timing>,
     retries: JitteredBackoff,
 }
 
@@ -45,8 +47,15 @@ impl TimeLimits {
             deadline: started.plus(wait.holder.unwrap_or_default()),
             failing_since: None,
             was_refused: false,
+            met_own_release: None,
             retries: JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1),
         }
+    }
+
+    /// Returns true if the call has passed its deadline, and waits for a release of its own
+    /// manager.
+    pub(super) fn waits_for_own_release(&self) -> bool {
+        self.met_own_release.is_some()
     }
 
     /// Records that the call's queue has been failing since `since`.
@@ -108,6 +117,25 @@ impl TimeLimits {
     /// replies.
     pub(super) fn after_late_grant(&mut self, timing: Timing, now: BootInstant) -> AfterFailure {
         self.back_off(timing, now, Duration::MAX)
+    }
+
+    /// The call's time is over, but only a release of its own manager may be in its way. A healthy
+    /// server applies that within `grace`, so only a release that takes longer is an outage.
+    pub(super) fn after_own_release(&mut self, timing: Timing, grace: Duration) -> AfterFailure {
+        let Some(first) = self.met_own_release else {
+            self.met_own_release = Some(timing);
+            return AfterFailure::RetryAt(timing.replied);
+        };
+        let give_up_at = self
+            .backend_deadline(self.started, self.wait.outage)
+            .max(first.sent.plus(REPLY_GRACE));
+        if timing.replied < give_up_at {
+            AfterFailure::RetryAt(timing.replied.plus(self.retries.next()).min(give_up_at))
+        } else if timing.sent.since(first.replied) > grace {
+            AfterFailure::ReturnFailure
+        } else {
+            AfterFailure::ReturnConflict
+        }
     }
 
     fn after_split_vote(&mut self, timing: Timing, now: BootInstant) -> AfterFailure {

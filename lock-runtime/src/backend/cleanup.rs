@@ -5,10 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::release_retries::{LateRequest, ReleaseRetries, SendRelease};
-use super::{
-    AcquireRequest, Acquired, AfterRelease, Applied, BackendError, BackendFuture, BackendResult, Claim, Release,
-    Released, StoredLock,
-};
+use super::{AcquireRequest, Acquired, AfterRelease, Applied, BackendFuture, BackendResult, Claim, Release, Released};
 
 pub(super) trait Server: Clone + Send + Sync + 'static {
     /// An acquire that is in flight.
@@ -60,17 +57,7 @@ impl<'a, S: Server> AcquireGuard<'a, S> {
         if !reply.as_ref().is_err_and(|error| error.applied == Applied::Unknown) {
             self.in_flight = InFlight::Nothing;
         }
-        // A lock that this process is still releasing is not a conflict, so return a retryable
-        // error. A claim in the wait queue needs no retry, because the release notifies it.
-        let is_released = |holder: &StoredLock| self.server.releases().is_released(holder.value.as_bytes());
-        match &reply {
-            Ok(Acquired::Refused(refusal))
-                if self.request.queue.is_none() && refusal.holders.iter().all(is_released) =>
-            {
-                Err(BackendError::releasing())
-            }
-            _ => reply,
-        }
+        reply
     }
 }
 

@@ -31,15 +31,6 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
-    /// The error for a lock that this process has given up, but whose release the server has not
-    /// confirmed yet. This is not reported as a conflict, because a call with
-    /// `on_conflict = "skip"` would then be skipped although nobody is running the body.
-    pub(super) fn releasing() -> Self {
-        let reason = "the previous call is still releasing this lock, because the server is slow to reply; try again \
-            shortly";
-        Self::new(BackendErrorKind::Releasing, Applied::No, reason)
-    }
-
     pub(super) fn overloaded() -> Self {
         let reason = "the request was not sent, because the connection is overloaded; limit the number of concurrent calls, or give the server more capacity";
         Self::new(BackendErrorKind::Overloaded, Applied::NotSent, reason)
@@ -93,9 +84,8 @@ impl BackendError {
 pub(crate) enum BackendErrorKind {
     /// The backend is unreachable or temporarily rejects requests. A retry may succeed.
     Transient,
-    /// This manager has given up the lock, but the server has not confirmed the release yet. A
-    /// retry may succeed.
-    Releasing,
+    /// A Redlock vote was not requested, because its claim had been released.
+    Withdrawn,
     /// The connection has too many acquires in flight. A retry adds to the load.
     Overloaded,
     /// No claim has a majority of the Redlock servers that replied. A retry may succeed.

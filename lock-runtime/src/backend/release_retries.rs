@@ -266,7 +266,7 @@ impl ReleaseRetries {
     /// Returns true if `holder` is a claim that this backend has recently released, or is still
     /// releasing. `holder` is the lock's value on the server: the owner token, a space, and the
     /// owner label.
-    pub(super) fn is_released(&self, holder: &[u8]) -> bool {
+    pub(crate) fn is_released(&self, holder: &[u8]) -> bool {
         let token = holder.split(|byte| *byte == b' ').next().unwrap_or_default();
         Uuid::try_parse_ascii(token).is_ok_and(|token| self.0.released_tokens.lock().contains(&token))
     }

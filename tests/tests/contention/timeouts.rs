@@ -141,3 +141,21 @@ async fn waiters_acquire_after_earlier_waiters_time_out() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn calls_beside_cancelled_ones_get_lock_or_conflict() {
+    lock_tests::each_topology(ms(10), async |fixture| {
+        let caller = async |number: u32| {
+            for _ in 0..30 {
+                let request = fixture.manager().lock(format!("key:{}", number / 5));
+                let call = request.wait(ms([0, 1, 60][fastrand::usize(..3)])).run(async {});
+                let patience = ms(fastrand::u64(..[15, 150][fastrand::usize(..2)]));
+                if let Ok(Err(error)) = tokio::time::timeout(patience, call).await {
+                    assert!(error.is_conflict(), "{error}");
+                }
+            }
+        };
+        futures_util::future::join_all((0..20).map(caller)).await;
+    })
+    .await;
+}

@@ -108,9 +108,6 @@ impl QuorumServers {
                 Some(limit) => background.timeout_at(limit, votes.next()).await,
             };
             match vote {
-                // This manager has already released the claim in `holder`, but the release has not
-                // reached this server yet. So do not count the vote as a conflict.
-                Ok(Some(Ok(Vote::Busy { holder, .. }))) if self.releases.is_released(&holder) => count.released += 1,
                 Ok(Some(vote)) => count.add(vote),
                 Ok(None) => break count.final_result(),
                 Err(_) => count.add(Err(late_vote())),

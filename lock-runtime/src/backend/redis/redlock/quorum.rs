@@ -44,9 +44,6 @@ pub(super) struct VoteCount {
     counted: usize,
     grants: GrantedVotes,
     busy_votes: Vec<(Option<Duration>, Vec<u8>)>,
-    /// The number of servers that refused the lock only because this manager's release of an
-    /// earlier claim has not reached them yet.
-    pub(super) released: usize,
     pub(super) failures: Vec<BackendError>,
 }
 
@@ -65,7 +62,6 @@ impl VoteCount {
                 time: u64::MAX,
             },
             busy_votes: Vec::new(),
-            released: 0,
             failures: Vec::new(),
         }
     }
@@ -116,7 +112,7 @@ impl VoteCount {
     }
 
     fn answered(&self) -> usize {
-        self.granted + self.busy_votes.len() + self.released
+        self.granted + self.busy_votes.len()
     }
 
     fn most_rival_votes(&self) -> usize {

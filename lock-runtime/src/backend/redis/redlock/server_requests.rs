@@ -102,7 +102,7 @@ impl RedisBackend {
         // Not `Transient`, or `Health` would report the server as down.
         let released = || {
             BackendError::new(
-                BackendErrorKind::Releasing,
+                BackendErrorKind::Withdrawn,
                 Applied::No,
                 "the lock request was not sent to this Redlock server, because the caller has already released the \
                  lock or given up",

@@ -1,0 +1,49 @@
+//! [`OwnReleases`]: tells whether a refusal may come from a lock that this manager is releasing.
+//!
+//! An acquire can overtake a release. Nobody runs a body under that lock any more, so a call that
+//! would give up asks again until the release has arrived.
+
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::Refusal;
+use crate::holder::token_of;
+use crate::key::Keys;
+use crate::lease::active_leases::ActiveLeases;
+
+/// The releases that one call may meet. They are limited, so that a stream of new ones cannot keep
+/// the call from giving up.
+#[derive(Default)]
+pub(super) struct OwnReleases {
+    /// The releases of the call's keys that began before the call, and were still in flight at its
+    /// last request. A refusal need not name them: it may name only the oldest of several holders.
+    in_flight: Vec<CancellationToken>,
+    /// The owner token of the first claim that has refused the call after it was released. Such a
+    /// claim is left by a cancelled or failed request, and the backend retries its release.
+    abandoned: Option<String>,
+}
+
+impl OwnReleases {
+    pub(super) fn of(leases: &ActiveLeases, keys: &Keys) -> Self {
+        Self {
+            in_flight: leases.releases.of(keys),
+            abandoned: None,
+        }
+    }
+
+    pub(super) fn begin_request(&mut self) {
+        self.in_flight.retain(|release| !release.is_cancelled());
+    }
+
+    /// The call's own request may have left another claim.
+    pub(super) fn record_failure(&mut self) {
+        self.abandoned = None;
+    }
+
+    pub(super) fn may_explain(&mut self, refusal: &Refusal, leases: &ActiveLeases) -> bool {
+        let is_released = |value: &str| leases.context.capabilities.releases.is_released(value.as_bytes());
+        let holders = || refusal.holders.iter().map(|holder| holder.value.as_str());
+        let abandoned = holders().next().filter(|_| holders().all(is_released)).map(token_of);
+        !self.in_flight.is_empty()
+            || abandoned.is_some_and(|token| self.abandoned.get_or_insert_with(|| token.to_owned()) == token)
+    }
+}
