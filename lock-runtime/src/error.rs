@@ -573,7 +573,8 @@ pub enum LostReason {
     Missing,
     /// The lease was held for longer than `max_hold`.
     MaxHold,
-    /// The manager was shut down, and the grace period for running bodies has ended.
+    /// The manager was shut down, and the grace period for running bodies has ended. A blocking
+    /// closure also gets this reason once its leader, schedule or worker has stopped.
     Shutdown,
 }
 
@@ -584,7 +585,7 @@ impl fmt::Display for LostReason {
             Self::Taken => "another caller now holds the lock",
             Self::Missing => "its key is gone from the server",
             Self::MaxHold => "`max_hold` was exceeded",
-            Self::Shutdown => "the manager was shut down",
+            Self::Shutdown => "its manager, leader, schedule or worker was shut down",
         })
     }
 }

@@ -240,11 +240,12 @@ where
         };
         match (counted, outcome) {
             (_, Some(Ok(()))) => schedule.record_success(attempt.tick_ms, handle).await,
-            (_, Some(Err(error))) => schedule.record_failure(attempt, handle, &error).await,
+            // The shutdown may be the cause of an error or a panic.
             _ if lost == Some(LostReason::Shutdown) => {
                 (attempt.count, attempt.state) = (attempt.count - 1, AttemptState::Failed);
                 schedule.record_end(attempt, handle).await;
             }
+            (_, Some(Err(error))) => schedule.record_failure(attempt, handle, &error).await,
             (Some(Ok(())), None) => schedule.record_failure(attempt, handle, "the lease was lost").await,
             (Some(Err(LockError::Unavailable { reason, .. })), _) => {
                 drop(run::end(handle, Ok(())).await);

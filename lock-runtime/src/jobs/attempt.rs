@@ -14,14 +14,15 @@ use std::fmt::{Debug, Display};
 use std::future::Future;
 use std::ops::Deref;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::arguments::{Stored, Unreadable};
 use super::job_lease::JobLease;
 use super::registry::Function;
 use super::worker::execute::WorkerContext;
 use crate::error::{LockError, LostReason, with_sources};
+use crate::lease::Lease;
 use crate::manager::LockManager;
 use crate::sync::Mutex;
 
@@ -40,6 +41,8 @@ struct JobRunShared {
     arguments: Stored,
     lease: JobLease,
     started: AtomicBool,
+    /// The lease of the job's lock, once the body has started.
+    lock: OnceLock<Lease>,
     report: Mutex<Option<RunReport>>,
 }
 
@@ -70,6 +73,7 @@ impl JobRun {
             arguments,
             lease,
             started: AtomicBool::new(false),
+            lock: OnceLock::new(),
             report: Mutex::new(None),
         }))
     }
@@ -132,6 +136,15 @@ impl JobRun {
 
     pub(super) fn lease(&self) -> &JobLease {
         &self.0.lease
+    }
+
+    pub(super) fn record_lock(&self, lock: &Lease) {
+        self.0.lock.get_or_init(|| lock.clone());
+    }
+
+    /// Returns true if the manager's shutdown has stopped the body.
+    pub(super) fn was_shut_down(&self) -> bool {
+        self.0.lock.get().and_then(|lock| lock.inner().recorded_loss()) == Some(LostReason::Shutdown)
     }
 
     /// Records how the run ended. Only the first report is kept.

@@ -169,6 +169,9 @@ impl<R> JobCall<R> {
 
     /// Runs `body` while the call holds the lock.
     pub async fn run<F: Future<Output = R>>(&mut self, body: Pin<&mut F>) -> BodyOutcome<R> {
+        if let (Some(job), Some(handle)) = (&self.job, &self.inner.handle) {
+            job.record_lock(handle.lease());
+        }
         let outcome = self.inner.run(body).await;
         if let (Some(job), BodyOutcome::Finished(output)) = (&self.job, &outcome)
             && (self.returns.is_success)(output)

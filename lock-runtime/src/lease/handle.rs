@@ -203,6 +203,12 @@ impl LeaseHandle {
             // A shutdown may have released the lease before the body returned its result.
             release.or_else(|| self.active_leases.store_result(&lease))
         } else if kind == HandleKind::Running {
+            // A job that returns may leave a closure to finish, but a leader's closure may never
+            // finish.
+            let is_stopped = lease.options.stopped_by == StoppedBy::Library && end != HoldEnd::Completed;
+            if is_stopped || lease.options.is_leader {
+                lease.stop();
+            }
             self.active_leases.store_result(&lease)
         } else {
             None

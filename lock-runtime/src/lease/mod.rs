@@ -146,7 +146,7 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.inner().state() == LeaseState::Held
+        self.inner().visible_state() == LeaseState::Held
     }
 
     /// Returns an error if the lease is not valid any more. Use it with `?` before a step that
@@ -166,14 +166,15 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// [`LockError::Lost`] if the lease was lost or released.
+    /// [`LockError::Lost`] if the lease was lost or released, or if its leader, schedule or worker
+    /// has stopped.
     pub fn ensure_held(&self) -> Result<(), LockError> {
         self.check()?;
         reentrancy::check_enclosing(self)
     }
 
     fn check(&self) -> Result<(), LockError> {
-        let reason = match self.inner().state() {
+        let reason = match self.inner().visible_state() {
             LeaseState::Held => return Ok(()),
             LeaseState::Lost(reason) => reason,
             LeaseState::Ended => LostReason::Missing,
@@ -260,7 +261,7 @@ impl Lease {
             let lost = self.inner().wait_lost();
             // Create the `lost` future before this check, because the future only sees losses that
             // happen after its creation.
-            if let Some(reason) = self.inner().loss() {
+            if let Some(reason) = self.inner().visible_state().loss() {
                 return reason;
             }
             lost.await;
@@ -273,7 +274,7 @@ impl fmt::Debug for Lease {
         f.debug_struct("Lease")
             .field("key", self.inner().key())
             .field("fence", &self.inner().fence)
-            .field("state", &self.inner().state())
+            .field("state", &self.inner().visible_state())
             .finish_non_exhaustive()
     }
 }

@@ -73,7 +73,9 @@ pub(super) fn check_enclosing(lease: &Lease) -> Result<(), LockError> {
     HELD_LEASES.with_borrow(|held| {
         let is_further_in = |other: &&LeaseHandle| !std::ptr::eq(other.inner(), lease.inner());
         let enclosing = held.held_in(task::try_id()).skip_while(is_further_in);
-        enclosing.filter(|it| it.aborts).try_for_each(|it| it.lease().check())
+        enclosing
+            .filter(|it| it.aborts || it.inner().is_stopped())
+            .try_for_each(|it| it.lease().check())
     })
 }
 
@@ -86,7 +88,8 @@ pub(super) fn check_enclosing(lease: &Lease) -> Result<(), LockError> {
 ///
 /// Nothing can stop `work`. After a lost lease, `max_hold` or the grace period of a shutdown, it
 /// continues without the lock, perhaps beside a `compensate`. Call [`Lease::ensure_held`] before
-/// a step that cannot be undone. [`guide::blocking`](crate::guide::blocking) has more.
+/// a step that cannot be undone. That check also fails once the enclosing leader, schedule or
+/// worker has stopped. [`guide::blocking`](crate::guide::blocking) has more.
 ///
 /// ```
 /// use lock_runtime::{current, distributed_lock, spawn_blocking};

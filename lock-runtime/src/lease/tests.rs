@@ -106,3 +106,11 @@ async fn debug_output_shows_fencing_token_and_state() {
     let text = format!("{:?}", Lease::new(lease(&manager, &CallOptions::fail())));
     assert!(text.contains("fence: Fence(1), state: Held"), "{text}");
 }
+
+#[tokio::test]
+async fn body_that_ends_after_grace_is_lost_before_shutdown_reaches_its_lease() {
+    let locks = crate::LockManager::in_memory();
+    let body = async { crate::manager::close_to(&locks.0, crate::options::Caller::InBody) };
+    let error = locks.lock("a").run(body).await.unwrap_err();
+    assert_eq!(error.lost_reason(), Some(crate::LostReason::Shutdown));
+}

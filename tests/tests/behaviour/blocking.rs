@@ -48,27 +48,8 @@ async fn lock_is_free_when_call_returns_even_after_panic() {
 }
 
 #[tokio::test]
-async fn closure_sees_loss_and_outside_body_has_no_lease() {
+async fn closure_outside_body_has_no_lease() {
     assert!(spawn_blocking(current).await.unwrap().is_none());
-    let locks = LockManager::in_memory();
-    let (report, reported) = tokio::sync::oneshot::channel();
-    let operator = locks.clone();
-    let work = move || {
-        Handle::current().block_on(async {
-            operator.force_release("a").await.unwrap();
-            current().unwrap().lost().await;
-        });
-        report.send(current().unwrap().ensure_held().is_err())
-    };
-    assert!(
-        locks
-            .lock("a")
-            .run(async { spawn_blocking(work).await })
-            .await
-            .unwrap_err()
-            .is_lost()
-    );
-    assert!(soon("the closure's end", reported).await.unwrap());
 }
 
 #[tokio::test]

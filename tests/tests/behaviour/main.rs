@@ -42,6 +42,7 @@ mod runtimes;
 mod sharing;
 mod shield;
 mod shutdown;
+mod stopping;
 mod subscribers;
 mod support;
 mod templates;

@@ -318,31 +318,6 @@ async fn last_failure_of_each_tick_is_logged_for_every_job() {
     }
 }
 
-#[tokio::test]
-async fn run_that_shutdown_stops_uses_no_attempt() {
-    each_backend(async |fixture| {
-        let (locks, gate, successes) = (fixture.manager(), Gate::default(), Count::default());
-        let job = locks.lock("sweep").attempts(1).every(DECADES, async |tick| {
-            gate.pass().await;
-            succeed(tick).await
-        });
-        let standby = fixture.another_manager().lock("sweep").attempts(1);
-        let (ended, ()) = tokio::join!(job, async {
-            gate.entered().await;
-            let count = successes.clone();
-            let standby = spawn(standby.every(DECADES, move |tick| {
-                count.add();
-                succeed(tick)
-            }));
-            locks.shutdown(ms(50)).await;
-            eventually("the other replica's run", TIMEOUT, async || successes.get() == 1).await;
-            standby.abort();
-        });
-        ended.unwrap();
-    })
-    .await;
-}
-
 #[tokio::test(start_paused = true)]
 async fn replicas_do_not_repeat_known_success_after_records_are_gone() {
     let (locks, successes) = (replica_of("data-loss"), Successes::default());

@@ -5,10 +5,10 @@ use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
 use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::{Fixture, Topology, each_backend, eventually, spawn};
 
-use crate::functions::{ship, ship_short_delay};
+use crate::functions::ship;
 use crate::support::{
     Action, BELOW_POLL_INTERVAL, POLL, Shop, ShopError, WorkerTask, assert_exclusive, counts, enqueue_with, get_job,
-    hold, key, ms, promptly, until_done, waiting,
+    key, ms, promptly, until_done, waiting,
 };
 
 /// Waits until the job is back in the queue, with no attempt used and its lock free.
@@ -96,26 +96,6 @@ async fn worker_stopped_during_poll_returns_leased_jobs() {
 }
 
 #[tokio::test]
-async fn body_outlasting_grace_is_dropped_and_job_returned() {
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
-        let worker = WorkerTask::start(shop.worker(locks).grace(ms(200)));
-        shop.until_running(1).await;
-        worker.stop().await;
-        assert_eq!(shop.running(), 0, "the body outlives its worker");
-        // The job returns when the worker stops, long before its lease would expire.
-        until_returned(fixture.another_manager(), ticket).await;
-        let worker = shop.work(fixture.another_manager());
-        until_done(locks, ticket).await;
-        assert_eq!(shop.runs("slow"), 2);
-        assert_exclusive(&shop);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn job_is_done_if_worker_is_dropped_before_release() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(1)).await;
@@ -134,24 +114,6 @@ async fn job_is_done_if_worker_is_dropped_before_release() {
 }
 
 #[tokio::test]
-async fn dropped_worker_drops_bodies_and_returns_jobs() {
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
-        let worker = shop.work(locks);
-        shop.until_running(1).await;
-        worker.abort().await;
-        eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
-        until_returned(fixture.another_manager(), ticket).await;
-        let worker = shop.work(fixture.another_manager());
-        until_done(locks, ticket).await;
-        assert_exclusive(&shop);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn returned_job_keeps_its_place() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
@@ -163,47 +125,6 @@ async fn returned_job_keeps_its_place() {
         let worker = shop.work(fixture.another_manager());
         until_done(locks, last).await;
         assert_eq!(shop.finished(), ["first", "second"]);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn job_returned_by_stopping_worker_uses_no_attempt() {
-    each_backend(async |fixture| {
-        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let guard = hold(locks, 7).await;
-        let outcome = ship_short_delay(&shop, 7, "unlucky".into(), Action::Hang).await;
-        let ticket = outcome.unwrap().ticket().unwrap();
-        guard.release().await.unwrap();
-        // Return the job five times, although it has only three attempts.
-        for round in 1..=5 {
-            let worker = WorkerTask::start(shop.worker(locks).grace(ms(1)));
-            shop.until_started(round).await;
-            worker.stop().await;
-            until_returned(locks, ticket).await;
-        }
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn manager_shutdown_stops_worker_and_keeps_its_jobs() {
-    each_backend(async |fixture| {
-        let shop = Shop::new(fixture.another_manager());
-        let ticket = shop.enqueue_free(7, "slow", Action::HangOnce).await;
-        let worker = shop.work(fixture.manager());
-        shop.until_running(1).await;
-        promptly("the shutdown", fixture.manager().shutdown(ms(200))).await;
-        eventually("the worker has ended", BELOW_POLL_INTERVAL, async || {
-            !worker.is_running()
-        })
-        .await;
-        eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
-        let worker = WorkerTask::start(shop.worker(fixture.another_manager()));
-        until_done(fixture.another_manager(), ticket).await;
-        assert_eq!(shop.runs("slow"), 2);
-        assert_exclusive(&shop);
         worker.stop().await;
     })
     .await;

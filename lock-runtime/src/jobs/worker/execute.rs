@@ -108,6 +108,11 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
                 panic_message(&*panic).unwrap_or(NO_MESSAGE),
             ),
         };
+        let result = match result {
+            // The shutdown may be the cause of an error or a panic.
+            JobResult::Retry { .. } if job_run.was_shut_down() => JobResult::HandedBack,
+            result => result,
+        };
         finish(&context, job_run.lease(), &job, Some(&run), result).await;
     };
     work.instrument(run.clone()).await;
@@ -186,8 +191,6 @@ impl JobResult {
                 error: Some("the worker's job lease (`job_ttl`) expired before the body started".to_owned()),
             },
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
-            // A shutdown of the manager is not a failure of the job.
-            Some(RunReport::Lost(LostReason::Shutdown)) => Self::HandedBack,
             Some(RunReport::Lost(reason)) => Self::again(
                 FailureReason::Exhausted,
                 job,

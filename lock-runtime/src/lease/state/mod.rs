@@ -21,7 +21,7 @@ use crate::error::LostReason;
 use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::commits::Commits;
-use crate::options::{LeaseOptions, StoppedBy};
+use crate::options::{Caller, LeaseOptions, StoppedBy};
 use crate::shield::scope::ShieldToken;
 use crate::sync::Mutex;
 use crate::telemetry::Telemetry;
@@ -93,6 +93,8 @@ struct Progress {
     /// True once the release has started. This is separate from `state`, because a lost lease is
     /// also released, but stays `Lost`.
     is_released: bool,
+    /// See [`LeaseInner::stop`].
+    is_stopped: bool,
     /// The lease is valid until this moment. Only a confirmed renewal extends the deadline.
     deadline: BootInstant,
     /// When `max_hold` ends, or `NEVER` if it is not set.
@@ -160,6 +162,7 @@ impl LeaseInner {
         let progress = Progress {
             state: LeaseState::Held,
             is_released: false,
+            is_stopped: false,
             deadline: grant.deadline,
             max_end: max_end.unwrap_or(BootInstant::NEVER),
             next_renewal: grant.next_renewal,
@@ -208,6 +211,39 @@ impl LeaseInner {
         self.state().loss()
     }
 
+    /// Tells the code that still uses this lease, such as a blocking closure, that the library has
+    /// stopped its body. The lease is renewed until that code has ended, but looks lost to it.
+    pub(crate) fn stop(&self) {
+        let mut progress = self.progress.lock();
+        progress.is_stopped |= !progress.is_released;
+        drop(progress);
+        self.signals().lost.notify_waiters();
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.progress.lock().is_stopped
+    }
+
+    /// Returns the state that [`Lease`](super::Lease) shows to the application.
+    pub(crate) fn visible_state(&self) -> LeaseState {
+        match self.state() {
+            LeaseState::Held | LeaseState::Ended if self.is_stopped() => LeaseState::Lost(LostReason::Shutdown),
+            state => state,
+        }
+    }
+
+    /// Returns the state in which a body has ended at `now`.
+    ///
+    /// The end of a shutdown's grace period fails calls and leases one by one. A body that ends
+    /// because of one of those must count as stopped, even if the shutdown has not reached its own
+    /// lease yet.
+    fn state_at_end(&self, progress: &mut Progress, now: BootInstant) -> LeaseState {
+        if progress.state_at(now) == LeaseState::Held && self.context.is_closed_to(Caller::InBody) {
+            progress.record_loss(LostReason::Shutdown);
+        }
+        progress.state
+    }
+
     /// Records that a body has finished. Returns the reason if the lease was lost by then.
     ///
     /// If no other call shares the lease, an expiry between now and the release does not count as a
@@ -218,7 +254,7 @@ impl LeaseInner {
         if self.handles.load(Ordering::Acquire) == 1 {
             progress.finished_at = now;
         }
-        progress.state_at(now).loss()
+        self.state_at_end(&mut progress, now).loss()
     }
 
     /// Like [`loss`](Self::loss), but does not read the clock, so it returns only a loss that is
@@ -390,7 +426,7 @@ impl LeaseInner {
         let now = progress.finished_at_or_now(self.clock);
         progress.finished_at = now;
         // Leave an expired lease unchanged, so that it is reported as lost below.
-        if progress.state_at(now) == LeaseState::Held {
+        if self.state_at_end(&mut progress, now) == LeaseState::Held {
             progress.state = LeaseState::Ended;
         }
         progress.failing = None;
