@@ -412,6 +412,9 @@ impl Schedule {
                 return Ok(Err(Duration::ZERO));
             }
             INTERRUPTED.clone_into(&mut last.error);
+            if last.tick_ms == tick_ms {
+                self.log_failure(&last);
+            }
         }
         if last.tick_ms != tick_ms {
             // Only now is it known that the previous tick gets no other attempt.
@@ -463,9 +466,12 @@ impl Schedule {
         }
         let since_ms = self.register(records.definition, started_ms, now_ms).await?;
         let success_ms = self.success.as_ref().map(|(ms, _)| *ms);
-        let has_begun = last.tick_ms == tick_ms || last.state == AttemptState::Requested;
-        let is_before_job = tick_ms <= since_ms && !has_begun && !matches!(self.ticks, Ticks::Every(_));
-        let is_done = is_before_job || success_ms >= Some(tick_ms);
+        let is_before_job = tick_ms <= since_ms && !matches!(self.ticks, Ticks::Every(_));
+        // After a change of the schedule, the unfinished tick may be none of this replica's.
+        let is_requested = last.state == AttemptState::Requested && last.tick_ms > tick_ms;
+        let continues = is_requested || (is_before_job && last.state != AttemptState::Ended);
+        let tick_ms = if continues { last.tick_ms } else { tick_ms };
+        let is_done = (is_before_job && last.tick_ms != tick_ms) || success_ms >= Some(tick_ms);
         self.overdue.set(!is_done);
         let count = if last.tick_ms == tick_ms { last.count } else { 0 };
         // During a deploy, other replicas may have another schedule.
@@ -573,15 +579,13 @@ impl Schedule {
 
     /// Logs and records a failed run. The backoff before the retry starts now.
     async fn record_failure(&mut self, mut attempt: Attempt, handle: Option<LeaseHandle>, error: &str) {
-        let context = self.candidate.context();
         attempt.state = AttemptState::Failed;
         attempt.error = storable(if error.is_empty() { "the job failed" } else { error });
         if attempt.count >= self.max_attempts {
             attempt.state = AttemptState::Ended;
             self.log_last_failure(&attempt);
-        } else if let Some(suppressed) = context.warnings.admit(Warning::RunFailed) {
-            let (key, redact) = (&self.key, context.redact_keys);
-            telemetry::periodic_run_failed(key, redact, attempt.tick_ms, attempt.count, error, suppressed);
+        } else {
+            self.log_failure(&attempt);
         }
         self.record_end(attempt, handle).await;
     }
@@ -592,6 +596,14 @@ impl Schedule {
         // If the write fails, the next replica treats the run as interrupted.
         drop(self.write_and_release(record, REPLY_TIMEOUT, handle).await);
         self.must_yield = true;
+    }
+
+    fn log_failure(&self, attempt: &Attempt) {
+        let context = self.candidate.context();
+        if let Some(suppressed) = context.warnings.admit(Warning::RunFailed) {
+            let (key, redact) = (&self.key, context.redact_keys);
+            telemetry::periodic_run_failed(key, redact, attempt.tick_ms, attempt.count, &attempt.error, suppressed);
+        }
     }
 
     fn log_last_failure(&self, attempt: &Attempt) {

@@ -491,3 +491,21 @@ async fn invalid_period_or_option_fails_before_any_run() {
     let error = soon("an empty key", locks.lock("").every(MINUTE, succeed)).await;
     assert!(matches!(error, Err(LockError::InvalidKey { .. })));
 }
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_tick_is_logged_and_repeated_under_new_expression() {
+    let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
+    until_full_hour(&locks).await;
+    sleep(MINUTE).await;
+    let mut ticks = Vec::new();
+    for expression in ["5 * * * *", "50 * * * *"] {
+        let job = locks.lock("interrupted").cron(expression, |tick| {
+            ticks.push(tick);
+            std::future::pending::<Result<(), Infallible>>()
+        });
+        lock_tests::poll_until(job, sleep(MINUTE * 10)).await;
+    }
+    assert_eq!(ticks, [ticks[0]; 2]);
+    let logged = traces.events(|event| event.fields.get("key") == "interrupted" && event.fields.say("has no result"));
+    assert_eq!(logged.len(), 1);
+}
