@@ -1,10 +1,10 @@
-//! The library's threads sleep while no lock is in use.
+//! The library's threads sleep, and send nothing, while no lock is in use.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup};
+use lock_tests::{Proxy, Remote, Topology};
 use tokio::time::sleep;
 
 use crate::contender::Contender;
@@ -30,12 +30,19 @@ fn context_switches(process: u32) -> HashMap<String, u64> {
 }
 
 /// Uses locks in a child process, and asserts that its threads then rarely wake up.
-async fn assert_idle(url: &str) {
-    let mut program = Contender::start(url, true).await;
+async fn assert_idle(url: String, proxies: &[Proxy]) {
+    let mut program = Contender::start(&url, true).await;
     program.send("use");
     program.until_line("used").await;
     // Let the background work of those calls finish.
-    sleep(Duration::from_secs(2)).await;
+    sleep(Duration::from_secs(5)).await;
+    let traffic = || {
+        proxies
+            .iter()
+            .map(|proxy| (proxy.requests_with(""), proxy.connections()))
+            .collect::<Vec<_>>()
+    };
+    let traffic_before = traffic();
     let start = Instant::now();
     let before = context_switches(program.id());
     sleep(WINDOW).await;
@@ -48,19 +55,18 @@ async fn assert_idle(url: &str) {
     let window = start.elapsed();
     let all: u64 = woken.values().sum();
     assert!(all <= window.as_secs() + 2, "{url}: woken in {window:?}: {woken:?}");
+    // A serverless database closes its connections when it goes to sleep.
+    if url.starts_with("postgres") {
+        proxies.iter().for_each(Proxy::cut);
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(traffic(), traffic_before, "{url}");
 }
 
 /// All topologies are in one test, so that the suite waits for [`WINDOW`] only once.
 #[tokio::test]
-async fn idle_process_wakes_at_most_once_per_second() {
-    let (server, sentinels) = (RedisServer::start(), SentinelGroup::start());
-    let (cluster, redlock) = (ClusterGroup::start(), RedlockGroup::start(5));
-    let urls = [
-        "memory://idle".to_owned(),
-        server.url(),
-        sentinels.url(),
-        cluster.url(),
-        redlock.url(),
-    ];
-    join_all(urls.iter().map(|url| assert_idle(url))).await;
+async fn idle_process_is_silent_and_wakes_at_most_once_per_second() {
+    let remotes = Topology::ALL.map(|topology| Remote::start(topology, Duration::ZERO));
+    let checks = remotes.iter().map(|remote| assert_idle(remote.url(), remote.proxies()));
+    join_all(checks.chain([assert_idle("memory://idle".to_owned(), &[])])).await;
 }

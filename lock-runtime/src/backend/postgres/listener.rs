@@ -27,7 +27,16 @@ pub(super) async fn run(connector: Arc<Connector>) {
             return;
         };
         connector.topics.set_listening(true);
-        while timeout(PING_INTERVAL, &mut connection.driver).await.is_err() {
+        loop {
+            // Ping only when a subscriber polls anyway, so that a serverless database can sleep.
+            let ping_is_due = async {
+                sleep(PING_INTERVAL).await;
+                connector.topics.used.notified().await;
+            };
+            tokio::select! {
+                _ = &mut connection.driver => break,
+                () = ping_is_due => {}
+            }
             // Reconnect if the server has become read-only. A demoted primary may stay up, but
             // sends no more notifications.
             let is_read_only = connection.select("SELECT current_setting('transaction_read_only')::bool");
@@ -48,6 +57,7 @@ async fn connect(connector: &Connector) -> Option<Connection> {
     // listener uses the main URL, whose failures the other connections already report.
     let mut must_warn = connector.direct.is_some();
     loop {
+        connector.topics.until_subscribed().await;
         let attempt = timeout(OPEN_TIMEOUT * 3, listen(connector)).await;
         match attempt.unwrap_or_else(|_| Err(no_reply(Applied::No))) {
             Ok(connection) => return connection,

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde_json::Value;
+use tokio::sync::Notify;
 
 use super::json;
 use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
@@ -30,6 +31,8 @@ pub(super) struct Subscriptions {
     by_name: Mutex<HashMap<String, Weak<Notifier>>>,
     /// True while a `LISTEN` connection is open, so that notifications from other processes arrive.
     is_listening: AtomicBool,
+    /// Notified when a subscriber arrives or polls. A waiter subscribes again for each poll.
+    pub(super) used: Notify,
 }
 
 impl Subscriptions {
@@ -55,7 +58,17 @@ impl Subscriptions {
         }
         let topic = by_name.get(&name).and_then(Weak::upgrade).unwrap_or_default();
         by_name.insert(name, Arc::downgrade(&topic));
+        drop(by_name);
+        self.used.notify_waiters();
         topic
+    }
+
+    /// Waits until there is a subscriber.
+    pub(super) async fn until_subscribed(&self) {
+        let used = self.used.notified();
+        if !self.by_name.lock().values().any(|topic| topic.strong_count() > 0) {
+            used.await;
+        }
     }
 
     fn find(&self, name: &str) -> Option<Arc<Notifier>> {
@@ -70,6 +83,7 @@ impl Subscriptions {
     ) -> Box<dyn Subscription> {
         Box::new(PollingSubscription {
             messages: self.topic(name).subscribe(),
+            topics: Arc::downgrade(self),
             watch: is_watch.then(|| Arc::clone(self)),
             background: background.clone(),
             next_poll: None,
@@ -138,6 +152,7 @@ struct PollingSubscription {
     /// subscription polls only while there is no `LISTEN` connection. With `None`, the subscription
     /// always polls.
     watch: Option<Arc<Subscriptions>>,
+    topics: Weak<Subscriptions>,
     background: RuntimeRef,
     /// When the next poll is due. It is stored here, so that cancelling a wait does not restart the
     /// timer.
@@ -166,6 +181,9 @@ impl Subscription for PollingSubscription {
                     let next_poll = *self.next_poll.get_or_insert(background.clock.now().plus(interval));
                     let _message_or_timer = background.timeout_at(next_poll, self.messages.changed()).await;
                     self.next_poll = None;
+                    if let Some(topics) = self.topics.upgrade() {
+                        topics.used.notify_waiters();
+                    }
                 }
                 _ => self.messages.changed().await,
             }
