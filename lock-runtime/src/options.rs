@@ -436,6 +436,11 @@ impl CallOptions {
 }
 
 impl ResolvedOptions {
+    /// Returns true if the call may poll less often than a position in a wait queue usually needs.
+    pub(crate) const fn is_patient(&self) -> bool {
+        self.lease.is_leader
+    }
+
     /// Validates the options and fills in the manager's defaults.
     pub(crate) fn new(
         options: &CallOptions,

@@ -182,7 +182,9 @@ impl LockRequest {
     }
 
     /// Sets the range of the random delay between the attempts of a waiting request. A notification
-    /// can wake the request earlier. A waiter in a server's wait queue polls at least every 500 ms.
+    /// can wake the request earlier. A waiter in a server's wait queue polls at least every 500 ms,
+    /// except with [`lead`](Self::lead) and [`campaign`](Self::campaign). Every waiter also polls
+    /// when the holder's ttl ends.
     /// On PostgreSQL, a waiter that is notified of every release always uses the longest delay.
     /// Default: 20 ms to 500 ms.
     ///

@@ -367,6 +367,10 @@ impl<'a> AcquireCall<'a> {
         let may_hand_off = !must_ask && claim.is_plain() && context.hand_off;
         // A direct grant has a short ttl, so it needs a renewal.
         let may_be_granted = !must_ask && lease.renew_every.is_some();
+        let waits_for = self.contended.waits_for(self.keys);
+        // A call that reserves free keys must show that it is alive.
+        let reserves = self.keys.are_several() && waits_for == WaitsFor::All;
+        let may_sleep = !reserves && self.acquirer.queues.with(|queues| queues.all_are_patient(self.id));
         let request = QueueRequest {
             request_number: self.position.as_ref().map_or(1, |last| last.request.request_number + 1),
             fences: if may_hand_off { calls.min(MAX_FENCES) } else { 1 },
@@ -378,7 +382,8 @@ impl<'a> AcquireCall<'a> {
             },
             position_ttl,
             arrival: self.contended.arrival.filter(|_| self.keys.are_several()),
-            waits_for: self.contended.waits_for(self.keys),
+            sleep: if may_sleep { self.polls.sleep() } else { Duration::ZERO },
+            waits_for,
             only_looks: false,
         };
         let to = match self.queue_key() {
@@ -493,7 +498,14 @@ impl<'a> AcquireCall<'a> {
         });
         if let Some(position) = position {
             let coverage = has_position.then(|| position.subscription.coverage());
-            let delay = self.polls.delay(&holder, timing.latency(), coverage);
+            // Another call may have joined the queue since the request.
+            let may_sleep = self.acquirer.queues.with(|queues| queues.all_are_patient(self.id));
+            let sleep = if may_sleep {
+                position.request.sleep
+            } else {
+                Duration::ZERO
+            };
+            let delay = self.polls.delay(&holder, timing.latency(), coverage, sleep);
             self.next_request = timing.replied.plus(delay).min(self.contended.reserves_until());
         }
         Ok(())

@@ -6,7 +6,7 @@ use crate::backend::Coverage;
 use crate::background::backoff::JitteredBackoff;
 use crate::holder::{StoredLock, token_of};
 
-/// The longest poll interval of a waiter that is in the server's wait queue.
+/// The longest poll interval of a waiter that is in the server's wait queue, unless it is patient.
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Polls {
@@ -26,8 +26,20 @@ impl Polls {
         }
     }
 
-    /// `coverage` is `None` if the waiter has no position on the server.
-    pub(super) fn delay(&mut self, holder: &StoredLock, latency: Duration, coverage: Option<Coverage>) -> Duration {
+    /// Returns how much longer than [`MAX_POLL_INTERVAL`] a patient waiter may sleep next.
+    pub(super) fn sleep(&self) -> Duration {
+        self.limits.1.saturating_sub(MAX_POLL_INTERVAL)
+    }
+
+    /// `coverage` is `None` if the waiter has no position on the server. `sleep` is what its
+    /// request has announced.
+    pub(super) fn delay(
+        &mut self,
+        holder: &StoredLock,
+        latency: Duration,
+        coverage: Option<Coverage>,
+        sleep: Duration,
+    ) -> Duration {
         let mut delay = match coverage {
             None => self.backoff.next(),
             // A poll in flight delays the reaction to a notification, so poll less often.
@@ -43,7 +55,7 @@ impl Polls {
             }
         };
         if coverage.is_some() {
-            delay = delay.min(MAX_POLL_INTERVAL);
+            delay = delay.min(MAX_POLL_INTERVAL + sleep);
         }
         // Poll again when the holder's ttl ends, plus 1 ms because servers round it down.
         if let Some(left) = holder.remaining {

@@ -251,7 +251,11 @@ impl Queues {
             }
         }
         if let Some((name, place)) = new {
-            self.by_name.entry(name).or_default().calls.insert(place, id);
+            let queue = self.by_name.entry(name).or_default();
+            let first = queue.first();
+            queue.calls.insert(place, id);
+            // The first waiter now also polls for this call, so it must not sleep on.
+            self.wake(first.filter(|first| self.is_patient(*first) && !self.is_patient(id)));
         }
     }
 
@@ -278,6 +282,19 @@ impl Queues {
 
     pub(super) fn queue_of(&mut self, id: CallId) -> Option<&mut Queue> {
         self.by_name.get_mut(self.waiters.get(&id)?.queue_name()?)
+    }
+
+    /// Returns true if all calls in the queue of the call `id` are patient.
+    pub(super) fn all_are_patient(&self, id: CallId) -> bool {
+        let queue = self
+            .waiters
+            .get(&id)
+            .and_then(|waiter| self.by_name.get(waiter.queue_name()?));
+        queue.is_some_and(|queue| queue.calls.values().all(|id| self.is_patient(*id)))
+    }
+
+    fn is_patient(&self, id: CallId) -> bool {
+        self.waiters.get(&id).is_some_and(|waiter| waiter.options.is_patient())
     }
 
     pub(super) fn is_first(&mut self, id: CallId) -> bool {

@@ -73,7 +73,11 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
         };
         // Retry the release for as long as the claim could hold the lock. A waiting claim can still
         // be granted the lock during `position_ttl`, and then holds it for `request.ttl`.
-        let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
+        let ttl = self.request.ttl
+            + self
+                .request
+                .queue
+                .map_or(Duration::ZERO, |queue| queue.position_ttl + queue.sleep);
         self.server.releases().record_released(self.claim.value.token);
         for part in self.claim.parts().iter() {
             let late = match &release_behind {
@@ -146,7 +150,7 @@ mod tests {
             let mut sent = self.1.lock();
             sent.push(release.successor.is_some());
             match sent.len() {
-                1 => Err(BackendError::unknown("the connection broke")),
+                1 => Err(crate::backend::BackendError::unknown("the connection broke")),
                 _ => Ok(Released::Done),
             }
         }

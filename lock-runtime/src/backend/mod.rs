@@ -189,6 +189,10 @@ pub(crate) struct QueueRequest {
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
+    /// How much longer than other waiters this one may sleep before its next request. Its position
+    /// lasts that much longer too, but only until the lock has room. The server then wakes the
+    /// waiter, which has `position_ttl` to ask, because it may have died.
+    pub(crate) sleep: Duration,
     /// The [`Refusal::arrival`] of an earlier reply. Sending it to every server makes them all sort
     /// the claim in the same way.
     pub(crate) arrival: Option<u64>,

@@ -27,6 +27,7 @@ mod order;
 mod overload;
 mod round_trips;
 mod server_load;
+mod standbys;
 mod starvation;
 mod support;
 mod timeouts;

@@ -311,7 +311,7 @@ fn waiter_without_notifications_polls_fast_while_holder_changes() {
             value: token.to_owned(),
             ..StoredLock::unknown(None)
         };
-        polls.delay(&holder, ms(1), Some(Coverage::OwnProcess))
+        polls.delay(&holder, ms(1), Some(Coverage::OwnProcess), Duration::ZERO)
     };
     assert!((0..20).map(|_| delay("first")).max() > Some(ms(100)));
     assert_eq!(["second", "third"].map(delay), [ms(10); 2]);

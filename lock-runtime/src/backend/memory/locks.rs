@@ -75,6 +75,13 @@ struct WaitEntry {
     valid_until: BootInstant,
 }
 
+impl WaitEntry {
+    /// Returns true if the entry lasts longer than usual, because its waiter polls rarely.
+    fn is_asleep(&self, now: BootInstant) -> bool {
+        self.valid_until > now.plus(POSITION_TTL)
+    }
+}
+
 /// When a claim arrived, and a sequence number that breaks ties. Ties are common with a paused
 /// clock.
 type Arrival = (BootInstant, u64);
@@ -140,6 +147,11 @@ impl LockTable {
             }
             let mut holders = Vec::new();
             for (key_index, key) in keys.iter().enumerate() {
+                // A holder that expires wakes nobody.
+                let first = state.locks.get(key.name()).and_then(|lock| lock.waiting.first());
+                if first.is_some_and(|first| first.is_asleep(now)) {
+                    state.settle(key.name(), now);
+                }
                 let lock = state.locks.get_mut(key.name());
                 let holder = lock.and_then(|lock| lock.refusal(&claim.value, since, now));
                 holders.extend(holder.map(|holder| StoredLock { key_index, ..holder }));
@@ -157,7 +169,7 @@ impl LockTable {
                             value: claim.value.clone(),
                             calls: queue.calls,
                             since,
-                            valid_until: now.plus(queue.position_ttl),
+                            valid_until: now.plus(queue.position_ttl + queue.sleep),
                         });
                     } else {
                         state.leave_queue(key.name(), &claim.value, now);
@@ -362,7 +374,13 @@ impl LockTableState {
             .waiting
             .iter()
             .take_while(|entry| lock.admits(&entry.value, entry.since));
-        let tokens: Vec<_> = front.map(|entry| entry.value.token.to_string()).collect();
+        let mut tokens: Vec<_> = front.map(|entry| entry.value.token.to_string()).collect();
+        if !tokens.is_empty() {
+            for sleeper in lock.waiting.iter_mut().filter(|entry| entry.is_asleep(now)) {
+                sleeper.valid_until = now.plus(POSITION_TTL);
+                tokens.push(sleeper.value.token.to_string());
+            }
+        }
         tokens.iter().for_each(|token| self.notify(token));
     }
 

@@ -92,6 +92,7 @@ pub(super) struct Acquire<'a> {
 struct Position<'a> {
     calls: u64,
     position_ms: u64,
+    is_asleep: bool,
     request_number: u64,
     /// The locks in whose queues the claim waits, or `None` for all of them.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -124,6 +125,7 @@ impl<'a> Acquire<'a> {
         let position = request.queue.map(|queue| Position {
             calls: queue.calls,
             position_ms: millis(queue.position_ttl),
+            is_asleep: !queue.sleep.is_zero(),
             request_number: queue.request_number,
             waits_for: match queue.waits_for {
                 WaitsFor::All => None,
@@ -157,6 +159,7 @@ impl<'a> Acquire<'a> {
             position: Some(Position {
                 calls: successor.calls,
                 position_ms: millis(POSITION_TTL),
+                is_asleep: false,
                 request_number: 0,
                 waits_for: None,
                 grant_terms: None,

@@ -202,7 +202,7 @@ impl RedisBackend {
         script
             .arg((arrival, only_key, queue.only_looks))
             .arg((
-                millis(queue.position_ttl),
+                millis(queue.position_ttl + queue.sleep),
                 millis(queue.grant_ttl),
                 queue.fences * u64::from(grants),
             ))

@@ -20,6 +20,7 @@ fn waiting(calls: u64, fences: u64) -> AcquireRequest {
         arrival: None,
         waits_for: WaitsFor::All,
         only_looks: false,
+        sleep: Duration::ZERO,
     };
     AcquireRequest {
         queue: Some(queue),

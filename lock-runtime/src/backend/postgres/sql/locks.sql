@@ -162,6 +162,26 @@ BEGIN
   RETURN NULL;
 END $$;
 
+-- Starts the ttl of a lock's waiters, because it has had room since `started`. A refused claim
+-- (`arrival`, `own`) does that only for those ahead of it, or sleepers would wake each other.
+CREATE OR REPLACE FUNCTION distributed_lock.start_waiter_ttls(lock_name text, started timestamptz,
+  arrival timestamptz = 'infinity', own uuid = NULL)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  waiting record;
+BEGIN
+  FOR waiting IN
+    UPDATE waiter SET until = started + ttl
+    WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL
+      AND ((since, token) < (arrival, own)) IS NOT FALSE
+    RETURNING token, is_asleep
+  LOOP
+    IF waiting.is_asleep THEN
+      PERFORM notify('waiter ' || waiting.token);
+    END IF;
+  END LOOP;
+END $$;
+
 -- Deletes a lock's expired waiters, and its expired holders unless a transaction is tied to them.
 CREATE OR REPLACE FUNCTION distributed_lock.delete_expired(lock_name text, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -174,8 +194,7 @@ BEGIN
     WHERE is_of(name, fence, lock_name, low) AND until <= clock FOR UPDATE SKIP LOCKED
   LOOP
     DELETE FROM holder WHERE name = lock_name AND token = expired.token;
-    UPDATE waiter SET until = expired.until + ttl
-    WHERE is_of(name, number, lock_name, low) AND until IS NULL;
+    PERFORM start_waiter_ttls(lock_name, expired.until);
   END LOOP;
   DELETE FROM waiter WHERE is_of(name, number, lock_name, low) AND until <= clock;
 END $$;
@@ -266,8 +285,7 @@ BEGIN
   -- If only other waiters block the claim, set an expiry time on their rows, so that a crashed
   -- waiter cannot block it forever.
   IF held.excludes IS NOT TRUE AND held.count < room THEN
-    UPDATE waiter SET until = clock + ttl
-    WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
+    PERFORM start_waiter_ttls(lock_name, clock, arrival, own);
   END IF;
   RETURN jsonb_build_object(
     'name', lock_name,
@@ -275,8 +293,8 @@ BEGIN
     'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end
       ELSE coalesce(held.first_end, ahead.first_end) END, clock),
     'tie', CASE WHEN held.has_ended THEN open_tie(lock_name, clock) END,
-    'is_full', held.first_end > clock
-      AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
+    'keeps_position', held.first_end > clock AND (request->'is_asleep' = 'true'
+      OR held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
 
 -- Returns the milliseconds until a lock expires. If it has expired but a tied transaction still
@@ -298,16 +316,17 @@ BEGIN
     (request->'max_holders')::bigint, (request->'calls')::bigint, arrival, deadline,
     greatest(epoch_us(clock_timestamp()), horizon_of(lock_name)),
     from_ms((request->'position_ms')::bigint), request->'grant_terms',
-    (request->'request_number')::bigint
+    (request->'request_number')::bigint, request->'is_asleep' = 'true'
   WHERE NOT EXISTS (
     SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
       AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline
       AND ttl = from_ms((request->'position_ms')::bigint)
       AND grant_terms IS NOT DISTINCT FROM request->'grant_terms'
+      AND is_asleep = (request->'is_asleep' = 'true')
       AND split_part(value, chr(9), 2) = split_part(request->>'value', chr(9), 2))
   ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until,
     ttl = excluded.ttl, value = excluded.value, grant_terms = excluded.grant_terms,
-    request_number = excluded.request_number;
+    request_number = excluded.request_number, is_asleep = excluded.is_asleep;
 END $$;
 
 -- Returns true if the search for holders and waiters that began at `started` took ten times the
@@ -408,7 +427,7 @@ BEGIN
       IF cached IS NULL AND (request->'waits_for' ? lock_name) IS NOT FALSE AND (refusal IS NOT NULL
         OR EXISTS (SELECT FROM waiter WHERE name = lock_name AND token = own))
       THEN
-        PERFORM wait(request, lock_name, arrival, CASE WHEN refusal->'is_full' IS DISTINCT FROM 'true'
+        PERFORM wait(request, lock_name, arrival, CASE WHEN refusal->'keeps_position' IS DISTINCT FROM 'true'
           THEN clock + from_ms((request->'position_ms')::bigint) END);
       ELSE
         DELETE FROM waiter WHERE name = lock_name AND token = own;
@@ -508,8 +527,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, loc
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF EXISTS (SELECT FROM waiters(lock_name)) THEN
-    UPDATE waiter SET until = clock + ttl
-    WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
+    PERFORM start_waiter_ttls(lock_name, clock);
     IF EXISTS (SELECT FROM expiring_value WHERE kind = 'result' AND key = lock_name AND until > clock) THEN
       -- Wake all waiters, so that they read the result now instead of one after the other.
       PERFORM notify('waiter ' || token) FROM waiters(lock_name);

@@ -64,6 +64,8 @@ BEGIN
       grant_terms jsonb,
       -- The request that wrote this row. A grant names it, so that the waiter can tell a stale one.
       request_number bigint,
+      -- The waiter polls less often than its `ttl`, so it must be told when that starts to run.
+      is_asleep boolean,
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);

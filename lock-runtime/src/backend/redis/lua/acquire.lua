@@ -70,7 +70,9 @@ if refusal[3] or only_looks then
       has_left = leave(lock, claim)
     end
     -- Notify waiters only if something has changed. Otherwise they would wake each other forever.
-    if has_left or lock.entries[1] and not lock.value and not lock.is_reserved then
+    local first = lock.entries[1]
+    local is_unsettled = first and (not lock.value and not lock.is_reserved or is_asleep(first) and fits(lock, first))
+    if has_left or is_unsettled then
       settle(lock)
     elseif lock.is_reserved and select(2, entry_of(lock, claim)) == 1 then
       reserve(lock)

@@ -33,6 +33,7 @@ const REQUEST: QueueRequest = QueueRequest {
     arrival: None,
     waits_for: crate::backend::WaitsFor::All,
     only_looks: false,
+    sleep: Duration::ZERO,
     fences: 1,
     calls: 1,
 };

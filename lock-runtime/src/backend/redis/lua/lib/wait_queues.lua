@@ -20,6 +20,8 @@ local RESERVED = '\t-next'
 -- The value of an entry that stands for no waiter. It keeps the lock free for a moment, so that
 -- other lock libraries, which only poll, can get it.
 local GAP = 'gap'
+-- Keep in sync with `POSITION_TTL`.
+local POSITION_MS = 1500
 
 local time
 -- Returns the server's time in ms and in microseconds. TIME is called lazily, because an
@@ -160,6 +162,29 @@ local function notify(entry, fence)
   end
 end
 
+-- Returns true if the entry lasts longer than usual, because its waiter polls rarely. A slow server
+-- lengthens entries too, but also their `grant_ms`.
+local function is_asleep(entry)
+  return entry.valid_until > now() + math.max(POSITION_MS, entry.grant_ms)
+end
+
+-- Tells the sleeping waiters to ask, and gives them only the usual time for that.
+local function wake_sleepers(lock)
+  for _, entry in ipairs(lock.entries) do
+    if is_asleep(entry) then
+      redis.pcall('ZREM', lock.queue, entry.text)
+      entry.valid_until = now() + POSITION_MS
+      entry.text = string.gsub(entry.text, '\n%d+', string.format('\n%.0f', entry.valid_until), 1)
+      redis.pcall('ZADD', lock.queue, entry.since, entry.text)
+      -- If this is the only entry, the queue's expiry was deleted with it.
+      if not lock.entries[2] then
+        redis.pcall('PEXPIRE', lock.queue, POSITION_MS)
+      end
+      notify(entry)
+    end
+  end
+end
+
 -- Makes the claim a holder.
 local function take(lock, claim, ttl_ms)
   -- The first holder of a shared lock always writes a new value. Otherwise a release that is still
@@ -216,6 +241,7 @@ local function settle(lock)
   if was_free then
     redis.call('DEL', lock.name)
   end
+  local has_room = lock.entries[1] and fits(lock, lock.entries[1])
   for _, entry in ipairs({unpack(lock.entries)}) do
     if not fits(lock, entry) then
       break
@@ -223,6 +249,9 @@ local function settle(lock)
     local fence = entry.fences ~= '0' and draw_fences(lock.stream, entry.fences)
     local is_granted = fence and pcall(take, lock, entry, entry.grant_ms) and leave(lock, entry)
     notify(entry, is_granted and fence)
+  end
+  if has_room then
+    wake_sleepers(lock)
   end
   return was_free and (lock.value or reserve(lock))
 end
