@@ -457,7 +457,9 @@ async fn large_queue_is_repaired_in_steps_despite_further_evictions() {
         assert_eq!(evict("heads"), 1);
         assert!((0..before).all(|_| is_repair_step(&server)));
         assert_eq!(evict(name), 1, "{name}");
-        assert!(!store.has_unfinished("other", LONG).await.unwrap());
+        // The steps above block the backend's runtime, so a reconnect may have timed out meanwhile.
+        let ask = || store.has_unfinished("other", LONG);
+        assert!(!futures_util::TryFutureExt::or_else(ask(), |_| ask()).await.unwrap());
         assert!(!is_repair_step(&server), "{name}");
     }
     assert_eq!(drain(&*store).await, ids);
