@@ -22,7 +22,7 @@ mod async_trait;
 mod body;
 #[path = "../../../lock-macros/src/borrowed_types.rs"]
 mod borrowed_types;
-#[path = "../../../lock-macros/src/check.rs"]
+#[path = "../../../lock-macros/src/check/mod.rs"]
 mod check;
 #[path = "../../../lock-macros/src/compensation.rs"]
 mod compensation;
