@@ -1,76 +1,78 @@
-//! The ties that the guide shows for other database clients. A `tidy` test checks that the guide
-//! matches them.
+//! The transactions that the guide shows for other database clients. A `tidy` test checks that the
+//! guide matches them.
 
 mod blocking;
+mod with_diesel_async;
+mod with_sea_orm;
+mod with_tokio_postgres;
 
-use diesel::sql_types::Text;
-use diesel_async::{AsyncConnection, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection};
+use std::pin::pin;
+
 use lock_runtime::LockManager;
-use lock_runtime::postgres::Tie;
 use lock_test_postgres::PostgresServer;
-use sea_orm::{ConnectionTrait, DbBackend, Statement, TransactionTrait};
+use lock_tests::{TIMEOUT, eventually, poll_until};
+use sqlx::{Connection, PgConnection};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
+const IS_BLOCKED: &str = "SELECT FROM pg_locks WHERE NOT granted AND objid = 1";
+
 async fn start() -> Result<(PostgresServer, LockManager), Error> {
     let server = PostgresServer::start();
+    server.sql(
+        "SET ROLE shop;
+         CREATE TABLE customers (id bigint PRIMARY KEY);
+         CREATE TABLE bookings (receipt bigserial, cents bigint);
+         CREATE FUNCTION book(bigint) RETURNS bigint LANGUAGE sql
+         AS 'SELECT pg_advisory_xact_lock(1); INSERT INTO bookings (cents) VALUES ($1) RETURNING receipt'",
+    );
     let locks = LockManager::connect(server.url()).await?;
     Ok((server, locks))
 }
 
-/// Asserts that the lock `a`, whose body has ended, stays held until `commit`.
-async fn assert_tied<E: Into<Error>>(
+/// Returns a statement that fails with a duplicate key for a known customer. Each client's `book`
+/// makes the mistake of ignoring that error.
+fn add_customer(id: i64) -> String {
+    format!("INSERT INTO customers VALUES ({id})")
+}
+
+/// Checks a function that pays for one customer, with the given idempotency key.
+async fn check_payment(
+    server: &PostgresServer,
     locks: &LockManager,
-    commit: impl Future<Output = Result<(), E>>,
+    pay: impl AsyncFn(&str) -> Result<i64, Error>,
 ) -> Result<(), Error> {
-    assert!(locks.lock("a").try_acquire().await?.is_none());
-    commit.await.map_err(Into::into)?;
-    assert!(locks.lock("a").try_acquire().await?.is_some());
+    let _default = locks.set_default();
+    let blocker = block_bookings(server).await?;
+    let mut first = pin!(pay("a"));
+    poll_until(&mut first, until(server, IS_BLOCKED)).await;
+    let untied = server.sql("SELECT name FROM distributed_lock.holder FOR UPDATE SKIP LOCKED");
+    assert_eq!(untied, "", "the tie comes before the booking");
+    drop(blocker);
+    assert_eq!((first.await?, pay("a").await?), (1, 1));
+
+    // The customer is known now, so the ignored error aborts the transaction.
+    let error = format!("{:?}", pay("b").await.unwrap_err());
+    assert!(error.contains("current transaction is aborted"), "{error}");
+
+    // Nothing was cached, so the repeat books.
+    server.sql("DELETE FROM customers");
+    assert_eq!(pay("b").await?, 3);
+    assert_eq!(server.sql("SELECT receipt FROM bookings ORDER BY receipt"), "1\n3");
     Ok(())
 }
 
-#[tokio::test]
-async fn diesel_async_ties_a_transaction() -> Result<(), Error> {
-    let (server, locks) = start().await?;
-    let mut db = AsyncPgConnection::establish(&server.url()).await?;
-    db.batch_execute("BEGIN").await?;
-    let connection = &mut db;
-    let body = async {
-        let tie = Tie::current()?;
-        diesel::sql_query(Tie::SQL)
-            .bind::<Text, _>(tie.value())
-            .execute(connection)
-            .await?;
-        Ok::<_, Error>(())
-    };
-    locks.lock("a").run(body).await??;
-    assert_tied(&locks, db.batch_execute("COMMIT")).await
+/// Makes each booking wait until the returned connection is dropped.
+async fn block_bookings(server: &PostgresServer) -> Result<PgConnection, Error> {
+    let mut connection = PgConnection::connect(&server.url()).await?;
+    sqlx::query("SELECT pg_advisory_lock(1)")
+        .execute(&mut connection)
+        .await?;
+    Ok(connection)
 }
 
-#[tokio::test]
-async fn deadpool_postgres_ties_a_transaction() -> Result<(), Error> {
-    let (server, locks) = start().await?;
-    let manager = deadpool_postgres::Manager::new(server.url().parse()?, deadpool_postgres::tokio_postgres::NoTls);
-    let mut client = deadpool_postgres::Pool::builder(manager).build()?.get().await?;
-    let body = async {
-        let tx = client.transaction().await?;
-        tx.execute(Tie::SQL, &[&Tie::current()?.value()]).await?;
-        Ok::<_, Error>(tx)
-    };
-    let tx = locks.lock("a").run(body).await??;
-    assert_tied(&locks, tx.commit()).await
-}
-
-#[tokio::test]
-async fn sea_orm_ties_a_transaction() -> Result<(), Error> {
-    let (server, locks) = start().await?;
-    let db = sea_orm::Database::connect(server.url()).await?;
-    let body = async {
-        let tx = db.begin().await?;
-        let tie = Statement::from_sql_and_values(DbBackend::Postgres, Tie::SQL, [Tie::current()?.value().into()]);
-        tx.execute_raw(tie).await?;
-        Ok::<_, Error>(tx)
-    };
-    let tx = locks.lock("a").run(body).await??;
-    assert_tied(&locks, tx.commit()).await
+/// Waits until `query` returns a row.
+async fn until(server: &PostgresServer, query: &str) {
+    let exists = format!("SELECT EXISTS ({query})");
+    eventually(query, TIMEOUT, async || server.sql(&exists) == "t").await;
 }
