@@ -95,24 +95,34 @@ fn check_key_is_given(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports a `ttl` below 100 ms, because the lease could expire before a renewal reaches the
-/// server.
+/// Returns the name, tokens and value of the literal option that limits the ttl. Without `ttl`, that
+/// is `max_hold`, because the default ttl is never longer.
+fn ttl_limit(args: &Args) -> Option<(&'static str, &TokenStream, Duration)> {
+    let (option, given) = if args.has("ttl") {
+        ("ttl", &args.ttl)
+    } else {
+        ("max_hold", &args.max_hold)
+    };
+    constant(given.as_ref()).map(|(at, limit)| (option, at, limit))
+}
+
+/// Reports a ttl below 100 ms, because the lease could expire before a renewal reaches the server.
 fn check_ttl(args: &Args, errors: &mut Errors) {
-    if let Some((at, ttl)) = constant(args.ttl.as_ref())
+    if let Some((option, at, ttl)) = ttl_limit(args)
         && ttl < MIN_TTL
     {
         let ttl = display(ttl);
         let shortest = display(MIN_TTL);
         let message =
-            format!("a `ttl` of {ttl} is too short to renew the lease in time: write at least \"{shortest}\"");
+            format!("a `{option}` of {ttl} is too short to renew the lease in time: write at least \"{shortest}\"");
         errors.over(at, message);
     }
 }
 
-/// Reports a `renew` above half of the `ttl`, which leaves no time to retry a failed renewal.
-/// Without a `ttl` option, this is checked at run time.
+/// Reports a `renew` above half of the ttl, which leaves no time to retry a failed renewal. The
+/// manager's default ttl is checked at run time.
 fn check_renew(args: &Args, errors: &mut Errors) {
-    if let Some((_, ttl)) = constant(args.ttl.as_ref())
+    if let Some((option, _, ttl)) = ttl_limit(args)
         && let Some(Given { at, value }) = &args.renew
         && let Renew::Every(Time::Constant(every)) = value
         && *every > ttl / 2
@@ -121,8 +131,8 @@ fn check_renew(args: &Args, errors: &mut Errors) {
         errors.over(
             at,
             format!(
-                "the `renew` interval is more than half of `ttl`, so one failed renewal could lose the lease: write \
-                 `renew = \"{half}\"` or less, or leave `renew` out"
+                "the `renew` interval is more than half of `{option}`, so one failed renewal could lose the lease: \
+                 write `renew = \"{half}\"` or less, or leave `renew` out"
             ),
         );
     }

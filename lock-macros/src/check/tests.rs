@@ -46,7 +46,9 @@ fn valid_options_are_accepted() {
     for tokens in [
         quote!(key = "k:<id>/<type>|<r#type>"),
         quote!(key = "k", ttl = "100ms", renew = "50ms", max_hold = "100ms"),
-        quote!(key = "k", renew = "1h", max_hold = "1ms"),
+        quote!(key = "k", renew = "1h"),
+        quote!(key = "k", max_hold = "10s"),
+        quote!(key = "k", renew = "50ms", max_hold = "100ms"),
         quote!(key = "k", on_conflict = "retry", wait = "1s", backoff = "1ms..1ms"),
         quote!(key = "k", on_lost = "abort", compensate = undo(id)),
         quote!(key = "k", on_lost = "continue"),
