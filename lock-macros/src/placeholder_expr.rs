@@ -95,8 +95,8 @@ fn parameter_placeholder(text: &str, item: &Item) -> Option<String> {
     })
 }
 
-/// Returns an error message for each `{id}`, `${id}` and `#{id}` that names a parameter. These look
-/// like placeholders but are literal text, so all values of `id` would share one lock.
+/// Returns an error message for each `{id}`, `${id}`, `#{id}` and `#id` that names a parameter. These
+/// look like placeholders but are literal text, so all values of `id` would share one lock.
 ///
 /// `{id}` is accepted as a Redis Cluster hash tag in two cases:
 ///
@@ -115,17 +115,17 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             written.accesses.is_empty() && !roots.is_empty() && used.iter().any(|name| plain(name) == written.root);
         item.binds(&written.root) && !is_hash_tag && !roots.contains(&written.root.as_str())
     };
-    let texts = parts.iter().filter_map(|part| match part {
-        Part::Literal(text) => Some(text.as_str()),
+    let texts = parts.iter().enumerate().filter_map(|(position, part)| match part {
+        Part::Literal(text) => Some((position, text.as_str())),
         Part::Placeholder(_) => None,
     });
     texts
-        .flat_map(braces)
+        .flat_map(|(position, text)| braces(text).into_iter().chain(spring_variables(position, text)))
         .filter(|(_, placeholder)| is_mistake(placeholder))
         .map(|(written, Placeholder { text, .. })| {
             format!(
                 "`{written}` is not a placeholder, so all values of `{text}` would share one lock: write \
-                 `<{text}>`. If you want literal braces, build the key with `format!`"
+                 `<{text}>`. If you want this literal text, build the key with `format!`"
             )
         })
         .collect()
@@ -151,6 +151,27 @@ fn braces(text: &str) -> Vec<(String, Placeholder)> {
         }
     }
     found
+}
+
+/// Like [`braces`], for Spring's `#name`. `position` is the index of `text` among the template's
+/// parts.
+///
+/// `#` is also a separator, as in `order#id`. So it counts only at the start of the key, after a
+/// separator, and after the `+` of `'order:' + #id`.
+fn spring_variables(position: usize, text: &str) -> impl Iterator<Item = (String, Placeholder)> {
+    text.match_indices('#').filter_map(move |(start, _)| {
+        let (before, after) = (&text[..start], &text[start + 1..]);
+        let is_variable =
+            (position == 0 && start == 0) || before.ends_with(template::SEPARATORS) || before.trim_end().ends_with('+');
+        let path = after
+            .split(|c: char| !c.is_alphanumeric() && !"_.()".contains(c))
+            .next()?;
+        let root = path.split(['.', '(', ')']).next()?;
+        let placeholder = template::placeholder(path)
+            .or_else(|_| template::placeholder(root))
+            .ok()?;
+        is_variable.then(|| (format!("#{}", placeholder.text), placeholder))
+    })
 }
 
 /// Returns an identifier, as `r#name` if the name is a keyword.

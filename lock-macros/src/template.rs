@@ -2,7 +2,7 @@
 
 /// Two placeholders must have one of these characters between them. The runtime percent-encodes
 /// these characters inside values, so that different values never produce the same key.
-const SEPARATORS: [char; 4] = [':', '/', '|', '#'];
+pub(crate) const SEPARATORS: [char; 4] = [':', '/', '|', '#'];
 
 /// The maximum length of a key in bytes, after encoding.
 const MAX_KEY_BYTES: usize = 1024;

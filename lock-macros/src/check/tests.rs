@@ -325,3 +325,30 @@ fn placeholder_written_with_braces_is_rejected() {
         "write `<self.id>`",
     );
 }
+
+#[test]
+fn placeholder_written_as_spring_variable_is_rejected() {
+    for key in [
+        "#id",
+        "order:#id",
+        "a/#id/b",
+        "a|#id-b",
+        "a##id.",
+        "<type>:#id",
+        "'order:' + #id",
+    ] {
+        one(&options(quote!(key = #key)), "`#id` is not a placeholder");
+    }
+    one(&options(quote!(key = "a:#type.len():b")), "write `<type.len()>`");
+    for key in [
+        "order#id",
+        "<type>#id",
+        "a:#idle",
+        "a:#id_2",
+        "a:#<id>",
+        "#id:<id>",
+        "#",
+    ] {
+        assert!(options(quote!(key = #key)).is_empty(), "{key}");
+    }
+}
