@@ -65,38 +65,39 @@ fn parameter(name: &str, literal: Span, item: &Item) -> Option<Ident> {
     Some(binding)
 }
 
-/// Rejects placeholders such as `"order:<id>"` in the `keys` expression. `keys` does not expand
-/// them, so all calls would share one lock.
+/// Rejects placeholders such as `<id>` in the literals of a `key` or `keys` expression. Nothing
+/// expands them there, so all values of `id` would share one lock.
 pub(crate) fn reject_templates(tokens: TokenStream, item: &Item, errors: &mut Errors) {
     for tree in tokens {
         if let TokenTree::Group(group) = tree {
             reject_templates(group.stream(), item, errors);
-        } else if let TokenTree::Literal(_) = tree
-            && let Ok(literal) = syn::parse2::<LitStr>(tree.into())
-            && let Some(text) = parameter_placeholder(&literal.value(), item)
+        } else if let TokenTree::Literal(literal) = tree
+            && let Some(text) = parameter_placeholder(&literal.to_string(), item)
         {
             errors.over(
                 literal,
                 format!(
-                    "`keys` does not expand `<{text}>`, so all calls would share one lock: use `key` for templates, \
-                     as in `key = [\"account:<from>\", \"account:<to>\"]`, or build each key with \
-                     `Key::from_segments`"
+                    "`<{text}>` is not expanded in an expression, so all values of `{text}` would share one lock: \
+                     write the template as a plain string, as in `key = \"name:<{text}>\"` or `key = \
+                     [\"name:<{text}>\", \"other\"]`, or pass `{text}` to `Key::from_segments`"
                 ),
             );
         }
     }
 }
 
-/// Returns the text of the first placeholder in `text` that names a parameter.
-fn parameter_placeholder(text: &str, item: &Item) -> Option<String> {
-    template::parse(text).ok()?.into_iter().find_map(|part| match part {
-        Part::Placeholder(Placeholder { root, text, .. }) => item.binds(&root).then_some(text),
-        Part::Literal(_) => None,
+/// Returns the text of the first placeholder in `text` that names a parameter. It does not parse
+/// `text` as a template, because a stray bracket, as in `{shop:>4}`, must not hide a placeholder.
+fn parameter_placeholder<'a>(text: &'a str, item: &Item) -> Option<&'a str> {
+    text.split('<').skip(1).find_map(|rest| {
+        let (path, _) = rest.split_once('>')?;
+        let root = path.split('.').next()?.trim_start_matches("r#");
+        item.binds(root).then_some(path)
     })
 }
 
-/// Returns an error message for each `{id}`, `${id}`, `#{id}` and `#id` that names a parameter. These
-/// look like placeholders but are literal text, so all values of `id` would share one lock.
+/// Returns an error message for each `{id}`, `${id}`, `#{id}` and `#id` that names a parameter.
+/// These look like placeholders but are literal text, so all values of `id` would share one lock.
 ///
 /// `{id}` is accepted as a Redis Cluster hash tag in two cases:
 ///

@@ -12,6 +12,7 @@ use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
 use crate::template;
 use proc_macro2::{Span, TokenStream};
+use quote::ToTokens;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use syn::{Ident, LitStr, Type};
@@ -95,8 +96,8 @@ fn check_key_is_given(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Returns the name, tokens and value of the literal option that limits the ttl. Without `ttl`, that
-/// is `max_hold`, because the default ttl is never longer.
+/// Returns the name, tokens and value of the literal option that limits the ttl. Without `ttl`,
+/// that is `max_hold`, because the default ttl is never longer.
 fn ttl_limit(args: &Args) -> Option<(&'static str, &TokenStream, Duration)> {
     let (option, given) = if args.has("ttl") {
         ("ttl", &args.ttl)
@@ -326,7 +327,10 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
     let checked: Vec<Option<Key>> = keys
         .into_iter()
         .map(|key| match key {
-            KeyOption::Expression(expr) => Some(Key::Expression(expr)),
+            KeyOption::Expression(expr) => {
+                placeholder_expr::reject_templates(expr.to_token_stream(), item?, errors);
+                Some(Key::Expression(expr))
+            }
             KeyOption::Template(literal) if !templates.insert(literal.value()) => {
                 let template = literal.value();
                 let message = format!("the key `{template}` is listed twice: remove the duplicate");

@@ -352,3 +352,19 @@ fn placeholder_written_as_spring_variable_is_rejected() {
         assert!(options(quote!(key = #key)).is_empty(), "{key}");
     }
 }
+
+#[test]
+fn placeholder_in_literal_of_expression_is_rejected() {
+    for expr in [
+        quote!(("order:<id>")),
+        quote!("order:<r#type.len()>".to_owned()),
+        quote!(concat!("order:", r#""<id>""#)),
+        quote!(format!("{SHOP:>4}:{SHOP:<4}:<id>")),
+        quote!(name(b"<other><id>")),
+    ] {
+        for tokens in [quote!(key = #expr), quote!(key = ["a", #expr]), quote!(keys = [#expr])] {
+            one(&options(tokens), "is not expanded in an expression");
+        }
+    }
+    assert!(options(quote!(key = format!("id>:<{id}>:<idle>:<a.id>:<id"))).is_empty());
+}
