@@ -46,7 +46,13 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
                     tokens = rename_self(tokens, &this);
                     kept.push((name.clone(), this));
                 }
-                Passing::Shared | Passing::Owned => kept.push((name.clone(), name.clone())),
+                Passing::Shared | Passing::Owned => {
+                    // Use the parameter's spelling, because a format string names `r#type` as
+                    // `{type}`.
+                    let mut variable = binding.clone();
+                    variable.set_span(name.span());
+                    kept.push((variable.clone(), variable));
+                }
             }
         }
     }

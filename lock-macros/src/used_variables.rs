@@ -3,9 +3,11 @@
 
 use proc_macro2::{Ident, Literal, TokenStream, TokenTree};
 use quote::ToTokens;
+use syn::ext::IdentExt;
+use syn::parse::Parser;
 
 /// Returns all identifiers that may be variables, including names in the format strings of macros.
-/// Skips fields, methods and path segments.
+/// Skips fields, methods, path segments and the names of macros.
 pub(crate) fn find(tokens: TokenStream) -> Vec<Ident> {
     let mut variables = Vec::new();
     collect(tokens, false, &mut variables);
@@ -21,7 +23,8 @@ fn collect(tokens: TokenStream, in_macro: bool, variables: &mut Vec<Ident>) {
                 let is_field = is(before(1), '.') && !is(before(2), '.');
                 let is_path = is(before(1), ':') && is(before(2), ':')
                     || is(trees.get(position + 1), ':') && is(trees.get(position + 2), ':');
-                if !is_field && !is_path {
+                let is_macro = is(trees.get(position + 1), '!') && !is(trees.get(position + 2), '=');
+                if !is_field && !is_path && !is_macro {
                     variables.push(ident.clone());
                 }
             }
@@ -49,7 +52,8 @@ fn captured(literal: &Literal) -> Vec<Ident> {
         .split('{')
         .skip(1)
         .filter_map(|rest| rest.split(['}', ':']).next())
-        .filter_map(|name| syn::parse_str::<Ident>(name.trim()).ok())
+        // A format string may name a keyword: `{self}`, or `{type}` for `r#type`.
+        .filter_map(|name| Ident::parse_any.parse_str(name.trim()).ok())
         .map(|mut name| {
             name.set_span(literal.span());
             name
