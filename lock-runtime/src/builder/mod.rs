@@ -106,6 +106,10 @@ impl LockManagerBuilder {
     /// up a new password from [`set_connect_options`](sqlx::Pool::set_connect_options), but not a
     /// new address. For the checks of certificates, see [`postgres`](crate::guide::postgres).
     ///
+    /// The pool's `after_connect` is not run. Instead of `SET ROLE shop` there, give the pool
+    /// `PgConnectOptions::options([("role", "shop")])`. If a pooler rejects that option, run
+    /// `ALTER ROLE … SET role = shop` once for the role that logs in.
+    ///
     /// Requires the feature `sqlx` for sqlx 0.9, or `sqlx-0_8` for sqlx 0.8.
     ///
     /// ```no_run

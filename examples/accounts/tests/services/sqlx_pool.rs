@@ -1,10 +1,12 @@
 //! `LockManagerBuilder::sqlx_pool` connects with the pool's connection options.
 
+use std::time::Duration;
+
 use lock_runtime::{LockError, LockManager};
 use lock_test_postgres::PostgresServer;
 use lock_tests::Authority;
-use sqlx::PgPool;
-use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions, PgSslMode};
+use sqlx::{Executor, PgPool};
 
 use crate::support::*;
 
@@ -78,4 +80,40 @@ async fn manager_reconnects_with_new_password_of_pool() {
     server.restart();
     locks.lock("a").wait(SOON).run(async {}).await.unwrap();
     assert_eq!(pool.size(), 0, "the manager has connections of its own");
+}
+
+#[tokio::test]
+async fn missing_permission_names_after_connect_and_its_replacement() {
+    let server = PostgresServer::start();
+    server.sql("CREATE ROLE app LOGIN NOINHERIT IN ROLE shop");
+    let url = server.url().replace("shop@", "app@");
+    let options: PgConnectOptions = url.parse().unwrap();
+    let pool = PgPoolOptions::new()
+        .after_connect(|db, _| Box::pin(async { db.execute("SET ROLE shop").await.map(drop) }))
+        .connect_lazy_with(options.clone());
+    let builder = LockManager::builder().sqlx_pool(&pool).outage_timeout(Duration::ZERO);
+    let lock = async |locks: Result<LockManager, LockError>| locks?.lock("a").acquire().await?.release().await;
+
+    // The schema is missing, then closed to `app`, and then open except for one table.
+    for grants in [
+        "",
+        "",
+        "GRANT USAGE ON SCHEMA distributed_lock TO app;
+         GRANT ALL ON ALL TABLES IN SCHEMA distributed_lock TO app;
+         GRANT ALL ON ALL SEQUENCES IN SCHEMA distributed_lock TO app;
+         REVOKE INSERT ON distributed_lock.holder FROM app",
+    ] {
+        server.sql(grants);
+        for locks in [builder.clone().connect().await, builder.clone().connect_lazy()] {
+            let error = lock(locks).await.unwrap_err().to_string();
+            assert_eq!(error.matches("`after_connect` is not run").count(), 1, "{error}");
+        }
+        let error = lock(LockManager::connect(&url).await).await.unwrap_err();
+        assert!(!error.to_string().contains("after_connect"), "{error}");
+        lock(connect(options.clone().options([("role", "shop")])).await)
+            .await
+            .unwrap();
+    }
+    server.sql("ALTER ROLE app SET role = shop");
+    lock(builder.connect().await).await.unwrap();
 }

@@ -101,7 +101,8 @@ impl Connector {
             );
         }
         match timeout(longest * 2, self.prepare(&connection)).await {
-            Ok(prepared) => prepared.map(|()| connection),
+            Ok(Ok(())) => Ok(connection),
+            Ok(Err(failure)) => Err(connection.explain(failure)),
             Err(_) => {
                 connection.abandon(1);
                 Err(no_reply(Applied::No))

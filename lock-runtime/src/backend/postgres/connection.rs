@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
-use super::error::{classify, no_reply, unreadable_reply};
+use super::error::{GRANT_ADVICE, classify, no_reply, unreadable_reply};
 use super::statements::{Batch, STATEMENTS};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
@@ -218,7 +218,7 @@ impl Connection {
             if self.endpoint.credentials.is_some() {
                 failure.kind = BackendErrorKind::Transient;
             }
-            failure
+            self.explain(failure)
         })?;
         // The first element holds the replies. The rest are copies of the notifications that the
         // batch sent. Deliver the copies only if no `LISTEN` connection receives the originals.
@@ -232,6 +232,16 @@ impl Connection {
             Some(Value::Array(replies)) if replies.len() == batch.len => Ok(replies),
             _ => Err(unreadable_reply()),
         }
+    }
+
+    /// Adds the likely cause if the login of an sqlx pool lacks a permission. sqlx does not reveal
+    /// whether a pool has an `after_connect`.
+    pub(super) fn explain(&self, mut failure: BackendError) -> BackendError {
+        if self.endpoint.is_from_sqlx_pool && failure.reason.ends_with(GRANT_ADVICE) {
+            failure.reason += "; the pool's `after_connect` is not run for locks, so if it sets a role, set that with \
+                               `PgConnectOptions::options([(\"role\", \"NAME\")])` instead";
+        }
+        failure
     }
 
     /// Cancels the given number of running statements in the background, then closes the

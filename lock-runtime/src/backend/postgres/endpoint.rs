@@ -43,6 +43,8 @@ pub(super) struct Endpoint {
     pub(super) encryption: Encryption,
     config: Config,
     pub(super) credentials: Option<Credentials>,
+    /// True if the settings were copied from an sqlx pool.
+    pub(super) is_from_sqlx_pool: bool,
     /// The `.pgpass` file, used only if no password was given.
     password_file: Option<PasswordFile>,
     has_warned_of_plaintext: Arc<AtomicBool>,
@@ -82,6 +84,7 @@ impl Endpoint {
             },
             config: config.clone(),
             credentials: settings.credentials.clone(),
+            is_from_sqlx_pool: false,
             password_file: password_file(&parameters, &config, host, port),
             has_warned_of_plaintext: Arc::default(),
         };

@@ -12,15 +12,16 @@ use crate::backend::BackendErrorKind::{Permanent, Transient};
 use crate::backend::net::tls;
 use crate::backend::{Applied, BackendError};
 
+/// The end of every message about a missing permission.
+pub(super) const GRANT_ADVICE: &str =
+    "; give this role access with the GRANT statements in `lock_runtime::guide::postgres`";
+
 pub(super) fn classify(error: Error) -> BackendError {
     let mut failure = match error.as_db_error() {
         Some(refusal) => {
             let is_error = refusal.parsed_severity() == Some(Severity::Error);
             let (kind, advice) = match refusal.code().code() {
-                "42501" => (
-                    Permanent,
-                    "; give this role access with the GRANT statements in `lock_runtime::guide::postgres`",
-                ),
+                "42501" => (Permanent, GRANT_ADVICE),
                 "25006" => (
                     Transient,
                     "; point the URL at the primary, and turn `default_transaction_read_only` off for this user",

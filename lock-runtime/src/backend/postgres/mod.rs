@@ -126,11 +126,11 @@ impl Database {
 }
 
 impl PostgresBackend {
-    /// Creates the backend, without connecting. `credentials` is used only if `settings` has no
-    /// `credentials` callback.
+    /// Creates the backend, without connecting. `pool_credentials` are those of an sqlx pool, and
+    /// are used only if `settings` has no `credentials` callback.
     pub(crate) fn new(
         url: &str,
-        credentials: Option<Credentials>,
+        pool_credentials: Option<Credentials>,
         settings: &BackendSettings,
     ) -> Result<Self, LockError> {
         let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
@@ -146,7 +146,8 @@ impl PostgresBackend {
         let parse = |url| Endpoint::parse(url, settings);
         let mut endpoints = parse(url)?;
         for endpoint in &mut endpoints {
-            endpoint.credentials = endpoint.credentials.take().or(credentials.clone());
+            endpoint.credentials = endpoint.credentials.take().or(pool_credentials.clone());
+            endpoint.is_from_sqlx_pool = pool_credentials.is_some();
         }
         let direct = settings.notifications_url.as_deref().map(parse).transpose();
         let connector = Arc::new(Connector {

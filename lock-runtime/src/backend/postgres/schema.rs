@@ -5,7 +5,7 @@
 //! supported version uses, raise `oldest_client` in `sql/tables.sql`, which rejects older clients.
 
 use super::connection::Connection;
-use super::error::classify;
+use super::error::{GRANT_ADVICE, classify};
 use crate::backend::{BackendError, BackendResult};
 
 /// The SQL that creates the schema `distributed_lock`, for use in a migration. Run it in one
@@ -82,7 +82,7 @@ pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
         failure.reason = format!(
             "the schema `distributed_lock` is missing or too old, and this database role cannot install it (cause: \
              {refusal}); as the database owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which \
-             `distributed-lock schema` prints, then the GRANT statements in `lock_runtime::guide::postgres`"
+             `distributed-lock schema` prints{GRANT_ADVICE}"
         );
     }
     // The server's error quotes the whole script, which `Debug` would print.
