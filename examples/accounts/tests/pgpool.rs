@@ -5,6 +5,7 @@ use lock_runtime::postgres::Tie;
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_test_postgres::{Pgpool, PostgresServer};
+use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, eventually};
 use sqlx::{Connection, Executor, PgConnection, PgPool};
 
@@ -23,11 +24,12 @@ async fn behind_pgpool(test: impl AsyncFn(&PostgresServer, &PgPool, &LockManager
         primary.sql("SET ROLE shop; CREATE TABLE counter AS SELECT 0 AS value");
         let mut standby = primary.standby();
         standby.set("recovery_min_apply_delay", "1h");
-        let pooler = Pgpool::to(if is_primary_first {
+        let servers = if is_primary_first {
             [&primary, &standby]
         } else {
             [&standby, &primary]
-        });
+        };
+        let pooler = Pgpool::to(servers, "");
         let pool = PgPool::connect(&pooler.url()).await.unwrap();
         let on_standby = sqlx::query_scalar::<_, bool>("SELECT pg_is_in_recovery()");
         assert!(on_standby.fetch_one(&pool).await.unwrap());
@@ -102,4 +104,36 @@ async fn jobs_and_results_are_written_on_primary() {
         Ok(locks.worker().run_until(done).await?)
     })
     .await;
+}
+
+#[tokio::test]
+async fn connect_warns_if_tied_transactions_read_from_standby() -> Result<(), Error> {
+    let (traces, primary) = (Traces::of_process(), PostgresServer::start());
+    let standby = primary.standby();
+    let warnings = || traces.events(|event| event.is_warning() && event.fields.say("disable_load_balance_on_write"));
+    for (setting, is_unsafe) in [
+        ("transaction", false),
+        ("off", true),
+        ("dml_adaptive", true),
+        (
+            "dml_adaptive\ndatabase_redirect_preference_list = 'shop:primary'",
+            false,
+        ),
+    ] {
+        let setting = format!("disable_load_balance_on_write = {setting}");
+        let (pooler, before) = (Pgpool::to([&primary, &standby], &setting), warnings().len());
+        let locks = LockManager::connect(pooler.url()).await?;
+        assert_eq!(warnings().len() - before, usize::from(is_unsafe), "{setting}");
+
+        let pool = PgPool::connect(&pooler.url()).await?;
+        let reads_from_standby = Box::pin(async {
+            let mut tx = TiedTransaction::tie(pool.begin().await?).await?;
+            let read = sqlx::query_scalar::<_, bool>("SELECT pg_is_in_recovery()");
+            let result = read.fetch_one(&mut *tx).await;
+            tx.rollback().await.and(result)
+        });
+        assert_eq!(locks.lock("a").run(reads_from_standby).await??, is_unsafe, "{setting}");
+        locks.shutdown(TIMEOUT).await;
+    }
+    Ok(())
 }

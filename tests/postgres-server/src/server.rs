@@ -192,15 +192,15 @@ impl Drop for PgBouncer {
 pub struct Pgpool(ServerProcess);
 
 impl Pgpool {
-    /// Starts a pooler for a primary and its standby, in either order.
-    pub fn to(servers: [&PostgresServer; 2]) -> Self {
+    /// Starts a pooler for a primary and its standby, in either order, with `extra` lines of configuration.
+    pub fn to(servers: [&PostgresServer; 2], extra: &str) -> Self {
         let mut process = ServerProcess::new();
         let (port, folder) = (process.port, process.folder.display());
         let mut settings = format!(
             "backend_clustering_mode = 'streaming_replication'\nlisten_addresses = '127.0.0.1'\nport = {port}\n\
              socket_dir = '{folder}'\npcp_listen_addresses = ''\npcp_socket_dir = '{folder}'\nlogdir = '{folder}'\n\
              pid_file_name = '{folder}/pgpool.pid'\npool_passwd = ''\nsr_check_user = 'postgres'\n\
-             load_balance_mode = on\nwrite_function_list = 'currval,lastval,nextval,setval'\n"
+             load_balance_mode = on\nwrite_function_list = 'currval,lastval,nextval,setval'\n{extra}\n"
         );
         for (number, server) in servers.into_iter().enumerate() {
             let (port, weight) = (server.port(), server.sql("SELECT pg_is_in_recovery()::int"));

@@ -93,14 +93,13 @@ impl Connector {
             connection = open(longest * 2) => connection,
             connection = second => connection,
         }?;
-        if !self.has_connected.swap(true, Ordering::Relaxed) && connection.is_serializable {
-            tracing::warn!(
-                "PostgreSQL is behind a pooler and its default isolation level is SERIALIZABLE, so lock requests can \
-                 make the application's transactions fail with 40001; give the lock manager its own role, and run \
-                 `ALTER ROLE … SET default_transaction_isolation = 'read committed'`"
-            );
-        }
-        match timeout(longest * 2, self.prepare(&connection)).await {
+        let prepare = async {
+            if !self.has_connected.swap(true, Ordering::Relaxed) {
+                warn_of_pooler_settings(&connection).await?;
+            }
+            self.prepare(&connection).await
+        };
+        match timeout(longest * 2, prepare).await {
             Ok(Ok(())) => Ok(connection),
             Ok(Err(failure)) => Err(connection.explain(failure)),
             Err(_) => {
@@ -155,6 +154,24 @@ impl Connector {
             sleep(MIN_STATEMENT_TIMEOUT).await;
         }
     }
+}
+
+async fn warn_of_pooler_settings(connection: &Connection) -> BackendResult<()> {
+    if connection.is_serializable {
+        tracing::warn!(
+            "PostgreSQL is behind a pooler and its default isolation level is SERIALIZABLE, so lock requests can \
+             make the application's transactions fail with 40001; give the lock manager its own role, and run \
+             `ALTER ROLE … SET default_transaction_isolation = 'read committed'`"
+        );
+    }
+    if connection.reads_from_standby_after_write().await? {
+        tracing::warn!(
+            "a load balancer sends the reads of tied transactions to a PostgreSQL standby, so they can lose updates; \
+             in Pgpool-II, set `disable_load_balance_on_write = transaction`, or send this database to the primary \
+             with `database_redirect_preference_list`"
+        );
+    }
+    Ok(())
 }
 
 pub(super) struct Batcher {

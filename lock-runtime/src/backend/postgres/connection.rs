@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
-use tokio_postgres::{AsyncMessage, Client, Row, Statement};
+use tokio_postgres::{AsyncMessage, Client, Row, SimpleQueryMessage, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cancel::{cancel, reported_process};
@@ -182,6 +182,24 @@ impl Connection {
         let process = (!stalled.is_pooled).then_some(stalled.process);
         let row = query_primary(&self.client, IS_SERVER_SLOW, &[(&process, Type::INT4)]).await?;
         row.try_get(0).map_err(classify)
+    }
+
+    /// Returns true if a load balancer sends the reads of a transaction that has written to a
+    /// standby. Asking Pgpool-II for its setting would log an error on every other server, so this
+    /// tries it out. It notices nothing in a session that Pgpool has assigned to the primary.
+    pub(super) async fn reads_from_standby_after_write(&self) -> BackendResult<bool> {
+        let send = |query| self.client.simple_query(query).map_err(classify);
+        let is_on =
+            |message: &_| matches!(message, SimpleQueryMessage::Row(row) if matches!(row.try_get(0), Ok(Some("on"))));
+        let reads_from_standby = || send("SHOW transaction_read_only").map_ok(|reply| reply.iter().any(is_on));
+        if !reads_from_standby().await? {
+            return Ok(false);
+        }
+        send("BEGIN").await?;
+        // Like the tie, this is a write that names no table.
+        send("NOTIFY distributed_lock").await?;
+        let result = reads_from_standby().await;
+        send("ROLLBACK").await.and(result)
     }
 
     pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> BackendResult<T> {
