@@ -279,7 +279,8 @@ impl LockRequest {
     }
 
     /// Lets this request share the lease of a surrounding body that holds the same lock. By
-    /// default, the nested request fails with [`LockError::Reentered`].
+    /// default, the nested request fails with [`LockError::Reentered`]. Requests that share a lease
+    /// do not exclude each other: with `join!`, they run at the same time.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
