@@ -11,7 +11,7 @@ use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait, look_throu
 use crate::plan::{Compensation, Key, KeyPart, OncePlan, Plan};
 use crate::syntax::plain;
 use crate::tokens::{Private, constant, function_path, group, located, mixed, mixed_site, replace_content};
-use crate::{drop_order, erased_return_type, queue_expand};
+use crate::{drop_order, erased_return_type, queue_expand, used_variables};
 use proc_macro2::{Delimiter, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use syn::{Expr, UnOp};
@@ -293,7 +293,7 @@ fn end_or_compensate(compensation: &Compensation, item: &Item, call_type: &Token
 /// Generates the statements that evaluate the manager, the keys and the options in each call.
 fn set_up(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let manager = set_manager(private, plan);
-    let keys = set_keys(private, plan);
+    let keys = set_keys(private, plan, item);
     let durations = set_durations(private, plan);
     let permits = set_permits(private, plan, item);
     quote!(#manager #keys #durations #permits)
@@ -376,15 +376,34 @@ fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
 
 /// Generates the statements that build all lock keys. `Call::next_key(&mut __call);` separates one
 /// key from the next.
-fn set_keys(private: &Private<'_>, plan: &Plan) -> TokenStream {
+fn set_keys(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let mut tokens = TokenStream::new();
     for (position, key) in plan.keys.iter().enumerate() {
         if position > 0 {
             tokens.extend(quote_spanned!(mixed_site()=> #private::Call::next_key(&mut __call);));
         }
         tokens.extend(set_key(private, key));
+        tokens.extend(reject_template(private, key, item));
     }
     tokens
+}
+
+/// Generates `Call::reject_template(&mut __call, &["id"]);` for an expression that names no
+/// parameter. Its value may be a template that a macro cannot see, as in `key = ORDER`.
+///
+/// Other expressions are not checked, because a caller's data may contain `<id>`.
+fn reject_template(private: &Private<'_>, key: &Key, item: &Item) -> Option<TokenStream> {
+    let (expr, reject) = match key {
+        Key::Expression(expr) => (expr, mixed("reject_template")),
+        Key::List(expr) => (expr, mixed("reject_templates")),
+        Key::Template(..) => return None,
+    };
+    let parameters: Vec<String> = item.bindings().map(plain).collect();
+    let used = used_variables::find(expr.to_token_stream());
+    if parameters.is_empty() || used.iter().any(|name| item.binds(&plain(name))) {
+        return None;
+    }
+    Some(quote_spanned!(mixed_site()=> #private::Call::#reject(&mut __call, &[#(#parameters),*]);))
 }
 
 /// Generates the statements that build one lock key. For the template `"order:<id>:items"`:

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::backend::BoxFuture;
-use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template};
+use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
 use crate::call::return_type::{Lockable, Returns, Skippable, returns, returns_or_skips};
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
@@ -44,6 +44,8 @@ enum CallPhase<R> {
     },
     /// The option `keys` gave an empty list, so the body runs without a lock.
     NothingToLock,
+    /// A key was rejected, so the call returns this error instead of starting.
+    Rejected(Box<LockError>),
     Acquiring(PendingAcquire),
     /// The body is running, and the call watches for a loss of the lease.
     Running(LossWatch),
@@ -53,6 +55,16 @@ enum CallPhase<R> {
     #[cfg(feature = "once")]
     Once(ReadResult<R>),
     Done,
+}
+
+impl<R> CallPhase<R> {
+    /// Returns the reason why a call in this phase cannot start.
+    fn into_error(self) -> LockError {
+        match self {
+            Self::Rejected(error) => *error,
+            _ => no_key(),
+        }
+    }
 }
 
 struct RareParts {
@@ -109,6 +121,25 @@ impl<R> Call<R> {
             && let Some(rare) = self.rare()
         {
             rare.keys = keys;
+        }
+    }
+
+    /// Makes the call fail if the key that was set last has a placeholder for one of `parameters`.
+    pub fn reject_template(&mut self, parameters: &[&str]) {
+        if let CallPhase::NotStarted { key, .. } = &self.phase
+            && let Some(error) = template_error("key", &key.0, parameters)
+        {
+            self.phase = CallPhase::Rejected(error);
+        }
+    }
+
+    /// Like [`reject_template`](Self::reject_template), for all keys of the option `keys`.
+    pub fn reject_templates(&mut self, parameters: &[&str]) {
+        if let CallPhase::NotStarted { key, rare, .. } = &self.phase {
+            let mut keys = rare.iter().flat_map(|rare| &rare.keys).chain(Some(&key.0));
+            if let Some(error) = keys.find_map(|key| template_error("keys", key, parameters)) {
+                self.phase = CallPhase::Rejected(error);
+            }
         }
     }
 
@@ -263,8 +294,9 @@ impl<R> Call<R> {
     /// Acquires the lock. Dropping this `Call` releases it.
     #[cfg(feature = "queue")]
     pub(crate) async fn acquire(&mut self, precondition: Option<Precondition>) -> Result<(), LockError> {
-        if let CallPhase::NotStarted { key, manager, rare } = std::mem::replace(&mut self.phase, CallPhase::Done) {
-            self.start(key, manager, rare, precondition)?;
+        match std::mem::replace(&mut self.phase, CallPhase::Done) {
+            CallPhase::NotStarted { key, manager, rare } => self.start(key, manager, rare, precondition)?,
+            other => return Err(other.into_error()),
         }
         poll_fn(|context| self.poll_acquire(context)).await
     }
@@ -285,7 +317,7 @@ impl<R> Call<R> {
     pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
             CallPhase::NotStarted { key, manager, .. } => find_manager(key, manager),
-            _ => Err(no_key()),
+            other => Err(other.into_error()),
         }
     }
 
@@ -311,7 +343,7 @@ impl<R> Call<R> {
                 self.start(key, manager, rare, None)?;
                 self.poll_acquire(context)
             }
-            _ => Poll::Ready(Err(no_key())),
+            other => Poll::Ready(Err(other.into_error())),
         }
     }
 
@@ -344,13 +376,19 @@ impl<R> Call<R> {
         Some(LockError::Lost { key, reason })
     }
 
-    /// Returns the key, or `None` once the call has started.
+    /// Returns the key, or `None` if it was rejected or the call has started.
     #[cfg(feature = "queue")]
     pub(crate) fn requested_key(&self) -> Option<&Key> {
         match &self.phase {
             CallPhase::NotStarted { key, .. } => Some(&key.0),
             _ => None,
         }
+    }
+
+    /// Ends a call that has no [`requested_key`](Self::requested_key), and returns the reason.
+    #[cfg(feature = "queue")]
+    pub(crate) fn take_error(&mut self) -> LockError {
+        std::mem::replace(&mut self.phase, CallPhase::Done).into_error()
     }
 
     fn poll_held(

@@ -4,6 +4,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
+use crate::error::LockError;
 use crate::key::{Key, encode_into};
 use crate::manager::{LockManager, ManagerInner};
 
@@ -83,6 +84,21 @@ impl<K: Into<Key>> IntoKey for K {
 /// Converts the user's `key = …` value to a [`Key`].
 pub fn key<K: IntoKey>(key: K) -> Key {
     key.into_key()
+}
+
+/// Returns an error if `key`, the value of an expression, has a placeholder such as `<id>` or
+/// `<order.id>` that starts with one of `parameters`.
+pub(super) fn template_error(option: &'static str, key: &Key, parameters: &[&str]) -> Option<Box<LockError>> {
+    let mut roots = key.as_str().split('<').skip(1).filter_map(|rest| {
+        let (path, _) = rest.split_once('>')?;
+        Some(path.split('.').next()?.trim_start_matches("r#"))
+    });
+    // The reason quotes no part of the key, so that the key can be redacted.
+    let reason = "a placeholder is not expanded in the value of an expression, so all calls would share one lock: \
+                  write the template in the attribute, as in `key = \"name:<parameter>\"`, or pass the parameter \
+                  to a function that builds the key";
+    let is_template = roots.any(|root| parameters.contains(&root));
+    is_template.then(|| Box::new(LockError::invalid_option(Some(key), option, reason)))
 }
 
 /// A value that the user can pass as `manager = …`. Every type with `AsRef<LockManager>` implements

@@ -160,7 +160,7 @@ impl<R> JobCall<R> {
         self.check_delay()?;
         Ok(CapturedCall {
             manager: self.manager.take(),
-            key: self.taken.take().unwrap_or_else(Key::empty),
+            key: self.taken.take().ok_or_else(|| self.inner.take_error())?,
             function: self.function,
             delay: self.delay.unwrap_or(self.function.delay),
             arguments,

@@ -22,6 +22,7 @@ mod fencing_tokens;
 mod guard;
 mod hold_at_least;
 mod holders;
+mod key_expressions;
 mod key_properties;
 mod keys;
 mod leader_election;

@@ -214,6 +214,7 @@ pub mod __private {
         pub fn key(&mut self, key: String) {
             self.key = Some(key);
         }
+        pub fn reject_template(&mut self, _: &[&str]) {}
         pub fn next_key(&mut self) {
             self.request();
         }
