@@ -125,7 +125,7 @@ pub struct CallOptions {
     pub(crate) on_lost: OnLost,
     pub(crate) ttl: Option<Duration>,
     pub(crate) wait: Option<Duration>,
-    waited_before: Duration,
+    job_age: Option<Duration>,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) renew: Renew,
     pub(crate) max_hold: Option<Duration>,
@@ -151,7 +151,7 @@ impl CallOptions {
             on_lost: OnLost::Abort,
             ttl: None,
             wait: None,
-            waited_before: Duration::ZERO,
+            job_age: None,
             backoff: DEFAULT_BACKOFF,
             renew: Renew::Third,
             max_hold: None,
@@ -206,19 +206,13 @@ impl CallOptions {
         self
     }
 
-    /// Adapts the options for running a job: the worker waits for the lock as with
-    /// `on_conflict = "retry"`.
+    /// Adapts the options for a job that was enqueued `age` ago: the worker waits for the lock as
+    /// with `on_conflict = "retry"`.
     #[cfg(feature = "queue")]
-    pub(crate) const fn for_worker(mut self, wait: Duration) -> Self {
+    pub(crate) const fn for_job(mut self, age: Duration) -> Self {
         self.stopped_by = StoppedBy::Library;
         self.on_conflict = OnConflict::Retry;
-        self.wait(wait)
-    }
-
-    /// Lets a job keep its place among the waiters from one try to the next.
-    #[cfg(feature = "queue")]
-    pub(crate) const fn waited_before(mut self, time: Duration) -> Self {
-        self.waited_before = time;
+        self.job_age = Some(age);
         self
     }
 
@@ -342,8 +336,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) site: CallSite,
     pub(crate) lease: LeaseOptions,
     pub(crate) wait: WaitLimits,
-    /// The call is queued as if it had begun this much earlier.
-    pub(crate) waited_before: Duration,
+    /// `Some` for a job, which is queued as if its call had begun this much earlier.
+    pub(crate) job_age: Option<Duration>,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) mode: LockMode,
     pub(crate) caller: Caller,
@@ -438,7 +432,7 @@ impl CallOptions {
 impl ResolvedOptions {
     /// Returns true if the call may poll less often than a position in a wait queue usually needs.
     pub(crate) const fn is_patient(&self) -> bool {
-        self.lease.is_leader
+        self.lease.is_leader || self.job_age.is_some()
     }
 
     /// Validates the options and fills in the manager's defaults.
@@ -493,12 +487,12 @@ impl ResolvedOptions {
                 is_leader: options.is_leader,
                 // If this call does not wait for the lock, other callers probably do not either.
                 // They would get a conflict if this call returned before its release was applied.
-                may_return_early: wait.holder.is_some()
-                    && options.hold_at_least.is_none()
-                    && options.stopped_by == StoppedBy::Caller,
+                may_return_early: options.hold_at_least.is_none()
+                    && (options.job_age.is_some()
+                        || (wait.holder.is_some() && options.stopped_by == StoppedBy::Caller)),
             },
             wait,
-            waited_before: options.waited_before,
+            job_age: options.job_age,
             backoff: options.backoff,
             mode,
             caller: Caller::Outside,

@@ -190,9 +190,9 @@ async fn worker_reports_job_counts_by_state() {
     until_acquired("stored:<id>", "queued", 1.0).await;
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().run_until(stopped));
-    until("queue_jobs", "state=\"delayed\"", 1.0).await;
+    until("queue_jobs", "state=\"due\"", 1.0).await;
     drop(guard);
-    until("queue_jobs", "state=\"delayed\"", 0.0).await;
+    until("queue_jobs", "state=\"due\"", 0.0).await;
     assert!(
         RECORDER
             .render()

@@ -114,7 +114,7 @@ impl<'a> AcquireCall<'a> {
             cancelled: CancellationToken::new(),
             limits: TimeLimits::new(options.wait, started),
             next_request: started,
-            polls: Polls::new(options.backoff),
+            polls: Polls::new(options),
             position: None,
             contended: ContendedKeys::default(),
             own_releases: OwnReleases::default(),
@@ -310,6 +310,7 @@ impl<'a> AcquireCall<'a> {
                 waited: outgoing.waited,
                 max_wait: self.options.wait.holder.unwrap_or_default(),
                 max_result_len: self.options.accepts_result.then_some(SMALL_RESULT_LEN),
+                is_job: self.options.job_age.is_some(),
                 queue: self.position.as_ref().map(|position| position.request),
             },
             contended: self.contended.keys.clone(),
@@ -382,7 +383,11 @@ impl<'a> AcquireCall<'a> {
             },
             position_ttl,
             arrival: self.contended.arrival.filter(|_| self.keys.are_several()),
-            sleep: if may_sleep { self.polls.sleep() } else { Duration::ZERO },
+            sleep: if may_sleep {
+                self.polls.sleep(now)
+            } else {
+                Duration::ZERO
+            },
             waits_for,
             only_looks: false,
         };
@@ -505,7 +510,7 @@ impl<'a> AcquireCall<'a> {
             } else {
                 Duration::ZERO
             };
-            let delay = self.polls.delay(&holder, timing.latency(), coverage, sleep);
+            let delay = self.polls.delay(&holder, timing, coverage, sleep);
             self.next_request = timing.replied.plus(delay).min(self.contended.reserves_until());
         }
         Ok(())

@@ -2,33 +2,50 @@
 
 use std::time::Duration;
 
+use super::grant::Timing;
 use crate::backend::Coverage;
 use crate::background::backoff::JitteredBackoff;
+use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, token_of};
+use crate::options::ResolvedOptions;
 
 /// The longest poll interval of a waiter that is in the server's wait queue, unless it is patient.
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The longest poll interval of a job. A worker may have a thousand jobs that wait.
+const MAX_JOB_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) struct Polls {
     /// The call's option `backoff`.
     limits: (Duration, Duration),
     backoff: JitteredBackoff,
-    /// The owner token that the last refusal named.
-    last_holder: String,
+    is_job: bool,
+    /// The owner token that the last refusal named, and when a refusal first named it.
+    last_holder: (String, BootInstant),
 }
 
 impl Polls {
-    pub(super) fn new(limits: (Duration, Duration)) -> Self {
+    pub(super) fn new(options: &ResolvedOptions) -> Self {
+        let limits = options.backoff;
         Self {
             limits,
             backoff: JitteredBackoff::new(limits.0, limits.1),
-            last_holder: String::new(),
+            is_job: options.job_age.is_some(),
+            last_holder: (String::new(), BootInstant::NEVER),
         }
     }
 
-    /// Returns how much longer than [`MAX_POLL_INTERVAL`] a patient waiter may sleep next.
-    pub(super) fn sleep(&self) -> Duration {
-        self.limits.1.saturating_sub(MAX_POLL_INTERVAL)
+    /// Returns the longest interval after a poll at `now`. A job slows down behind one holder.
+    fn longest(&self, now: BootInstant) -> Duration {
+        if !self.is_job {
+            return self.limits.1;
+        }
+        (now.since(self.last_holder.1) / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)
+    }
+
+    /// Returns how much longer than [`MAX_POLL_INTERVAL`] a patient waiter may sleep after a poll.
+    pub(super) fn sleep(&self, now: BootInstant) -> Duration {
+        self.longest(now).saturating_sub(MAX_POLL_INTERVAL)
     }
 
     /// `coverage` is `None` if the waiter has no position on the server. `sleep` is what its
@@ -36,20 +53,24 @@ impl Polls {
     pub(super) fn delay(
         &mut self,
         holder: &StoredLock,
-        latency: Duration,
+        timing: Timing,
         coverage: Option<Coverage>,
         sleep: Duration,
     ) -> Duration {
+        let has_moved = self.last_holder.0 != token_of(&holder.value);
+        if has_moved {
+            self.last_holder = (token_of(&holder.value).to_owned(), timing.replied);
+        }
         let mut delay = match coverage {
+            _ if self.is_job => self.longest(timing.sent),
             None => self.backoff.next(),
             // A poll in flight delays the reaction to a notification, so poll less often.
             Some(Coverage::All) => self.limits.1,
-            Some(Coverage::ThisLibrary) => self.backoff.next().max(self.limits.1.min(latency * 4)),
+            Some(Coverage::ThisLibrary) => self.backoff.next().max(self.limits.1.min(timing.latency() * 4)),
             // The lock is kept for this waiter until it polls, so poll fast while the queue moves.
             Some(Coverage::OwnProcess) => {
-                if self.last_holder != token_of(&holder.value) {
-                    *self = Self::new(self.limits);
-                    self.last_holder = token_of(&holder.value).to_owned();
+                if has_moved {
+                    self.backoff = JitteredBackoff::new(self.limits.0, self.limits.1);
                 }
                 self.backoff.next()
             }

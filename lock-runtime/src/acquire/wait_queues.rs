@@ -128,12 +128,12 @@ impl Waiter {
     /// come would keep it forever.
     pub(super) fn place_to_leave(&self) -> Option<BootInstant> {
         let (name, (since, _)) = self.queue.as_ref()?;
-        let keeps = name.mode == LockMode::Shared || !self.options.waited_before.is_zero() || self.has_skipped_queue;
+        let keeps = name.mode == LockMode::Shared || self.options.job_age.is_some() || self.has_skipped_queue;
         (!keeps).then_some(*since)
     }
 
     fn waiting_since(&self) -> BootInstant {
-        self.arrived.minus(self.options.waited_before)
+        self.arrived.minus(self.options.job_age.unwrap_or_default())
     }
 
     pub(super) fn queue_name(&self) -> Option<&QueueName> {

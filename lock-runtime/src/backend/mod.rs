@@ -152,6 +152,9 @@ pub(crate) struct AcquireRequest {
     pub(crate) max_wait: Duration,
     /// For a call with `once`: the longest cached result, in bytes, that the reply may contain.
     pub(crate) max_result_len: Option<usize>,
+    /// True for a job's lock. A full server must grant it, because only a job that runs frees
+    /// memory.
+    pub(crate) is_job: bool,
     /// `None` if the claim does not join the wait queue.
     pub(crate) queue: Option<QueueRequest>,
 }
@@ -163,6 +166,7 @@ impl AcquireRequest {
             waited: Duration::ZERO,
             max_wait: Duration::ZERO,
             max_result_len: None,
+            is_job: false,
             queue: None,
         }
     }

@@ -5,7 +5,7 @@ use crate::fence::Fence;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SubscribeTo<'a> {
-    /// The release of the lock with this name.
+    /// The release of the lock with this name, on a backend without wait queues.
     Release(&'a str),
     /// The messages for a claim that has a position in the server's wait queue.
     Grant(&'a Claim),
@@ -17,8 +17,7 @@ pub(crate) enum SubscribeTo<'a> {
 
 /// Notifies a waiter. Notifications can be spurious or lost, so waiters also poll on a timer.
 pub(crate) trait Subscription: Send {
-    /// Resolves when the subscription is active. The current holder's release then triggers a
-    /// notification. Call this method again after each notification. Cancel safe.
+    /// Resolves when the subscription is active. Cancel safe.
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

@@ -330,13 +330,7 @@ impl<R> Call<R> {
     fn poll_acquire(&mut self, context: &mut Context<'_>) -> Poll<Result<(), LockError>> {
         if let CallPhase::Acquiring(acquiring) = &mut self.phase {
             let outcome = ready!(acquiring.as_mut().poll(context));
-            self.phase = CallPhase::Running(LossWatch::New);
-            let handle = self.handle.insert(outcome?);
-            if self.options.compensates {
-                handle.delay_shutdown();
-            }
-            // The lease may have expired between the grant and this poll.
-            return Poll::Ready(self.ensure_held());
+            return Poll::Ready(self.take_lease(outcome));
         }
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
             CallPhase::NotStarted { key, manager, rare } => {
@@ -345,6 +339,18 @@ impl<R> Call<R> {
             }
             other => Poll::Ready(Err(other.into_error())),
         }
+    }
+
+    /// Continues the call with the outcome of its acquire.
+    pub(crate) fn take_lease(&mut self, outcome: Result<LeaseHandle, LockError>) -> Result<(), LockError> {
+        self.phase = CallPhase::Running(LossWatch::New);
+        let handle = self.handle.insert(outcome?);
+        if self.options.compensates {
+            handle.delay_shutdown();
+        }
+        // The lease may have expired between the grant and this poll.
+        let lost = handle.inner().loss();
+        lost.and_then(|reason| self.lost(reason)).map_or(Ok(()), Err)
     }
 
     fn start(
@@ -364,11 +370,6 @@ impl<R> Call<R> {
             }
         });
         Ok(())
-    }
-
-    pub(crate) fn ensure_held(&self) -> Result<(), LockError> {
-        let lost = self.handle.as_ref().and_then(|handle| handle.inner().loss());
-        lost.and_then(|reason| self.lost(reason)).map_or(Ok(()), Err)
     }
 
     fn lost(&self, reason: LostReason) -> Option<LockError> {

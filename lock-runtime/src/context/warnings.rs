@@ -27,6 +27,8 @@ pub(crate) enum Warning {
     #[cfg(feature = "queue")]
     JobFailed,
     #[cfg(feature = "queue")]
+    JobNotStarted,
+    #[cfg(feature = "queue")]
     JobLeaseExpired,
     #[cfg(feature = "queue")]
     JobNotSettled,

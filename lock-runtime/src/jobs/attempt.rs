@@ -14,16 +14,18 @@ use std::fmt::{Debug, Display};
 use std::future::Future;
 use std::ops::Deref;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use super::arguments::{Stored, Unreadable};
-use super::job_lease::JobLease;
-use super::registry::Function;
-use super::worker::execute::WorkerContext;
+use super::ticket::Ticket;
+use super::worker_state::WorkerState;
+use crate::backend::BoxFuture;
+use crate::backend::jobs::JobResult;
 use crate::error::{LockError, LostReason, with_sources};
-use crate::lease::Lease;
-use crate::manager::LockManager;
+use crate::key::Key;
+use crate::lease::handle::LeaseHandle;
+use crate::options::CallOptions;
 use crate::sync::Mutex;
 
 tokio::task_local! {
@@ -36,22 +38,32 @@ tokio::task_local! {
 pub struct JobRun(Arc<JobRunShared>);
 
 struct JobRunShared {
-    worker: Arc<WorkerContext>,
-    function: &'static Function,
+    /// The path of the job's function.
+    function: &'static str,
     arguments: Stored,
-    lease: JobLease,
+    state: WorkerState,
+    runner: Arc<dyn Runner>,
     started: AtomicBool,
-    /// The lease of the job's lock, once the body has started.
-    lock: OnceLock<Lease>,
     report: Mutex<Option<RunReport>>,
+}
+
+/// What the job's function needs from its worker.
+pub(super) trait Runner: Send + Sync {
+    fn ticket(&self) -> Ticket;
+
+    /// Returns the job's lock once its body may start.
+    fn acquire(&self, key: Key, options: CallOptions) -> BoxFuture<'_, Result<LeaseHandle, RunReport>>;
+
+    /// Records that the body succeeded, so that the job counts as done even if its task is dropped.
+    fn record_success(&self);
 }
 
 #[derive(Debug)]
 pub(super) enum RunReport {
     /// The call could not acquire the lock. The body did not run.
     Refused(LockError),
-    /// The job lease expired before the call got the lock. The body did not run.
-    Superseded,
+    /// The worker returns the job with this result. The body did not run.
+    Returned(JobResult),
     /// The lock's lease was lost, and there was no compensation.
     Lost(LostReason),
     /// This worker cannot read the arguments, or has no value for a `#[state]` parameter.
@@ -60,20 +72,20 @@ pub(super) enum RunReport {
     Ended(Result<(), String>),
 }
 
+impl From<LockError> for RunReport {
+    fn from(error: LockError) -> Self {
+        Self::Refused(error)
+    }
+}
+
 impl JobRun {
-    pub(super) fn new(
-        worker: &Arc<WorkerContext>,
-        function: &'static Function,
-        arguments: Stored,
-        lease: JobLease,
-    ) -> Self {
+    pub(super) fn new(function: &'static str, arguments: Stored, state: WorkerState, runner: Arc<dyn Runner>) -> Self {
         Self(Arc::new(JobRunShared {
-            worker: Arc::clone(worker),
             function,
             arguments,
-            lease,
+            state,
+            runner,
             started: AtomicBool::new(false),
-            lock: OnceLock::new(),
             report: Mutex::new(None),
         }))
     }
@@ -85,8 +97,8 @@ impl JobRun {
     }
 
     pub(super) fn state<T: Any>(&self) -> Result<&T, Unreadable> {
-        let state = self.0.worker.state.get();
-        state.ok_or_else(|| Unreadable::state(self.0.function.path, type_name::<T>()))
+        let state = self.0.state.get();
+        state.ok_or_else(|| Unreadable::state(self.0.function, type_name::<T>()))
     }
 
     /// Awaits `call`, the annotated function's future. Meanwhile, this `JobRun` is stored in a
@@ -122,29 +134,16 @@ impl JobRun {
     /// Takes the run that a worker has stored in `STARTING` for `function`, and marks it as
     /// started. Returns `None` if there is no such run, which means that the application called
     /// `function` directly.
-    pub(super) fn starting(function: &'static Function) -> Option<Self> {
-        let is_for_function = |run: &mut Self| std::ptr::eq(run.0.function, function);
+    pub(super) fn starting(function: &str) -> Option<Self> {
+        let is_for_function = |run: &mut Self| run.0.function == function;
         let taken = STARTING.try_with(|starting| starting.borrow_mut().take_if(is_for_function));
         let run = taken.ok()??;
         run.0.started.store(true, Ordering::Release);
         Some(run)
     }
 
-    pub(super) fn manager(&self) -> &LockManager {
-        &self.0.worker.manager
-    }
-
-    pub(super) fn lease(&self) -> &JobLease {
-        &self.0.lease
-    }
-
-    pub(super) fn record_lock(&self, lock: &Lease) {
-        self.0.lock.get_or_init(|| lock.clone());
-    }
-
-    /// Returns true if the manager's shutdown has stopped the body.
-    pub(super) fn was_shut_down(&self) -> bool {
-        self.0.lock.get().and_then(|lock| lock.inner().recorded_loss()) == Some(LostReason::Shutdown)
+    pub(super) fn runner(&self) -> &dyn Runner {
+        &*self.0.runner
     }
 
     /// Records how the run ended. Only the first report is kept.

@@ -42,14 +42,7 @@ pub(super) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
 
 pub(super) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Result<Ticket, LockError> {
     let mut call = call?;
-    enqueue(&call.take_manager()?, call, FirstAttempt::AfterDelay).await
-}
-
-#[derive(PartialEq, Eq)]
-pub(super) enum FirstAttempt {
-    AtOnce,
-    /// Or earlier, when the lock is released.
-    AfterDelay,
+    enqueue(&call.take_manager()?, call).await
 }
 
 /// Enqueues a job, and returns its ticket once the backend has confirmed it.
@@ -57,14 +50,9 @@ pub(super) enum FirstAttempt {
 /// The ticket is generated before the first request, so that a retry does not enqueue the job
 /// twice. If this future is dropped or the request times out, a background request withdraws the
 /// job. With `coalesce` it stays, because other calls may already rely on it.
-pub(super) async fn enqueue(
-    manager: &LockManager,
-    call: CapturedCall,
-    first: FirstAttempt,
-) -> Result<Ticket, LockError> {
+pub(super) async fn enqueue(manager: &LockManager, call: CapturedCall) -> Result<Ticket, LockError> {
     let (client, function) = (JobClient::new(manager, Some(&call.key))?, call.function);
-    let (key, mut job) = new_job(manager, call)?;
-    job.is_due = first == FirstAttempt::AtOnce;
+    let (key, job) = new_job(manager, call)?;
     let ticket = Ticket(job.id);
     let mut pending = PendingEnqueue {
         client: &client,
@@ -117,7 +105,6 @@ pub(super) fn new_job(manager: &LockManager, call: CapturedCall) -> Result<(Key,
         // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would stay
         // zero when it is doubled for each retry.
         delay: call.delay.max(Duration::from_millis(1)),
-        is_due: false,
         digest,
         max_attempts: function.attempts,
         limit: settings.max_jobs,

@@ -3,39 +3,42 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
-use super::Ticket;
 use super::client::JobClient;
 use super::job::FailureReason;
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply, Settlement, retry_delay};
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult};
+use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
 use crate::error::LockError;
 use crate::sync::Mutex;
 
 const LEASES_PER_REQUEST: usize = 100;
 
+/// How many jobs of one worker may wait for their locks.
+const MAX_PARKED: usize = 1_000;
+
+/// How long a new job lease is trusted without asking the server, unless half its ttl is less.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+
 /// The job leases of one worker, and the task that extends them.
 pub(super) struct JobLeases {
     pub(super) client: JobClient,
     pub(super) lease: Duration,
-    /// Maps the id of each leased job to the token of its job lease.
-    held: Mutex<BTreeMap<Uuid, Uuid>>,
+    /// The job leases to extend, by job id and token, each with its [`JobLease::recalled`].
+    held: Mutex<BTreeMap<(Uuid, Uuid), CancellationToken>>,
+    /// The same signals of the parked jobs, by the time of their lease and its token.
+    parked: Mutex<BTreeMap<(BootInstant, Uuid), CancellationToken>>,
     settling: TaskTracker,
-    stopping: AtomicBool,
-    /// True if more jobs were due than the last poll could lease.
-    has_backlog: AtomicBool,
-    /// The number of jobs whose body has succeeded, but that still have to release their lock and
-    /// store their result. They do not count towards the worker's concurrency.
-    finishing: AtomicUsize,
-    slot_freed: Notify,
+    stopping: CancellationToken,
 }
 
 impl JobLeases {
@@ -50,39 +53,17 @@ impl JobLeases {
             lease,
             held: Mutex::default(),
             settling: TaskTracker::new(),
-            stopping: AtomicBool::new(false),
-            has_backlog: AtomicBool::new(false),
-            finishing: AtomicUsize::new(0),
-            slot_freed: Notify::new(),
+            parked: Mutex::default(),
+            stopping: CancellationToken::new(),
         });
         let heartbeat = Arc::clone(&leases).heartbeat();
         let heartbeat = AbortOnDropHandle::new(leases.client.background.spawn(heartbeat));
         (leases, heartbeat)
     }
 
-    /// Records that this worker has stopped leasing jobs. From now on, it notifies the other
-    /// workers whenever one of its jobs ends, because that may unblock another job, which this
-    /// worker will no longer lease.
+    /// Records that this worker has stopped leasing jobs, and recalls the parked ones.
     pub(super) fn stop(&self) {
-        self.stopping.store(true, Ordering::Release);
-    }
-
-    pub(super) fn has_backlog(&self) -> bool {
-        self.has_backlog.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_backlog(&self, has_backlog: bool) {
-        self.has_backlog.store(has_backlog, Ordering::Relaxed);
-    }
-
-    pub(super) fn finishing(&self) -> usize {
-        self.finishing.load(Ordering::Acquire)
-    }
-
-    /// Waits until a successful job frees its concurrency slot, so that the worker can lease
-    /// another job. Cancel safe.
-    pub(super) async fn slot_freed(&self) {
-        self.slot_freed.notified().await;
+        self.stopping.cancel();
     }
 
     pub(super) async fn wait_settled(&self) {
@@ -101,7 +82,7 @@ impl JobLeases {
     }
 
     pub(super) async fn extend_all(&self) {
-        let all: Vec<(Uuid, Uuid)> = self.held.lock().iter().map(|(id, token)| (*id, *token)).collect();
+        let all: Vec<(Uuid, Uuid)> = self.held.lock().keys().copied().collect();
         // Send the batches concurrently, so that a slow reply does not delay the other requests.
         join_all(all.chunks(LEASES_PER_REQUEST).map(|batch| async move {
             if let Err(failure) = self.extend(batch).await {
@@ -113,8 +94,7 @@ impl JobLeases {
 
     /// Extends the job leases, and stops tracking those that this worker has lost.
     ///
-    /// If a job lease is lost, the job keeps running under its lock, and its result is still
-    /// accepted.
+    /// If a job lease is lost, a running job goes on under its lock.
     async fn extend(&self, batch: &[(Uuid, Uuid)]) -> BackendResult<()> {
         let (leases, lease) = (batch.to_vec(), self.lease);
         // Use `lease * 2 / 3` as the timeout, so that the request times out when the job leases
@@ -132,12 +112,10 @@ impl JobLeases {
         Ok(())
     }
 
-    /// Stops extending the job lease with this `token`. Does nothing if this worker has since
-    /// leased the job again with another token.
     fn forget(&self, id: Uuid, token: Uuid) {
-        let mut held = self.held.lock();
-        if held.get(&id) == Some(&token) {
-            held.remove(&id);
+        let recalled = self.held.lock().remove(&(id, token));
+        if let Some(recalled) = recalled {
+            recalled.cancel();
         }
     }
 }
@@ -150,12 +128,12 @@ pub(super) struct JobLease {
     token: Uuid,
     /// The delay before the next attempt, if the worker panics.
     retry_delay: Duration,
-    /// True if the job was leased ahead of schedule, in case its lock is already free.
-    pub(super) is_early: bool,
-    /// The time from the job's enqueue until this lease.
-    pub(super) age: Duration,
+    /// When the request for this lease was sent.
+    requested: BootInstant,
+    /// Cancelled when the job must stop waiting for its lock: its lease is lost, its worker stops,
+    /// or a newer job needs its place.
+    recalled: CancellationToken,
     has_succeeded: AtomicBool,
-    has_left_slot: AtomicBool,
     settled: AtomicBool,
     /// Makes the manager's shutdown wait for the job's result to be stored. Waiting for the lock's
     /// release is not enough, because the result is stored afterwards.
@@ -163,24 +141,43 @@ pub(super) struct JobLease {
 }
 
 impl JobLease {
-    pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob) -> Self {
-        leases.held.lock().insert(job.id, job.token);
+    pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob, requested: BootInstant) -> Self {
+        let recalled = leases.stopping.child_token();
+        leases.held.lock().insert((job.id, job.token), recalled.clone());
         Self {
             leases: Arc::clone(leases),
             id: job.id,
             token: job.token,
             retry_delay: retry_delay(job.delay, job.attempts_made),
-            is_early: !job.early.is_zero(),
-            age: job.age,
+            requested,
+            recalled,
             has_succeeded: AtomicBool::new(false),
-            has_left_slot: AtomicBool::new(false),
             settled: AtomicBool::new(false),
             _unfinished: leases.client.context.tasks.token(),
         }
     }
 
-    pub(super) fn ticket(&self) -> Ticket {
-        Ticket(self.id)
+    /// Returns true if the lease is so new that it cannot have expired.
+    pub(super) fn is_fresh(&self) -> bool {
+        self.leases.client.background.clock.now().since(self.requested) < FRESH_FOR.min(self.leases.lease / 2)
+    }
+
+    pub(super) fn is_worker_stopping(&self) -> bool {
+        self.leases.stopping.is_cancelled()
+    }
+
+    /// Tells the backend that the job waits for its lock, and returns when it must stop waiting.
+    ///
+    /// Cancel safe: the backend ignores a request that arrives after [`start`](Self::start).
+    pub(super) async fn park(&self) -> Result<(), LockError> {
+        let _parked = Parked::new(self);
+        let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
+        let request = client.request(move |store, timeout| store.park(id, token, lease, timeout));
+        let is_parked = self.recalled.run_until_cancelled(request).await.unwrap_or(Ok(false));
+        if is_parked.map_err(|failure| client.error(None, failure))? {
+            self.recalled.cancelled().await;
+        }
+        Ok(())
     }
 
     /// Tells the backend that the body is starting. If the job lease expires after this point, the
@@ -192,36 +189,21 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
-    /// Records that the body succeeded, so that the job counts as done even if its task is dropped.
-    ///
-    /// If more jobs are due, the job also stops counting towards the worker's concurrency. The
-    /// worker can then lease the next job while this one releases its lock and stores its result.
     pub(super) fn record_success(&self) {
-        if !self.has_succeeded.swap(true, Ordering::AcqRel) && self.leases.has_backlog() {
-            self.has_left_slot.store(true, Ordering::Release);
-            self.leases.finishing.fetch_add(1, Ordering::AcqRel);
-            self.leases.slot_freed.notify_one();
-        }
+        self.has_succeeded.store(true, Ordering::Release);
     }
 
-    pub(super) async fn settle(&self, result: JobResult) -> BackendResult<SettleReply> {
+    /// Sends the result of the job at once. Retries indefinitely, because a job without a stored
+    /// result would run again. Keeps extending the job lease meanwhile, so that no other worker
+    /// starts the job.
+    pub(super) fn settle(
+        &self,
+        result: JobResult,
+        notify: bool,
+    ) -> impl Future<Output = BackendResult<SettleReply>> + use<> {
         self.settled.store(true, Ordering::Release);
-        self.send_result(result).await.unwrap_or_else(|_| {
-            let reason = "the lock manager was shut down";
-            Err(BackendError::new(BackendErrorKind::Permanent, Applied::Unknown, reason))
-        })
-    }
-
-    /// Stores the result of the job. Retries indefinitely, because a job without a stored result
-    /// would run again. Keeps extending the job lease meanwhile, so that no other worker starts the
-    /// job.
-    fn send_result(&self, result: JobResult) -> oneshot::Receiver<BackendResult<SettleReply>> {
         let (id, token) = (self.id, self.token);
         let leases = Arc::clone(&self.leases);
-        // The result may unblock another job, so notify the other workers. That is unnecessary if
-        // the job has ended and frees a slot here, because this worker then polls anyway.
-        let gets_room = !self.has_left_slot.load(Ordering::Acquire) && !leases.stopping.load(Ordering::Acquire);
-        let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let run = Settlement {
             id,
             token,
@@ -238,7 +220,12 @@ impl JobLease {
                 drop(sender.send(reply));
             },
         );
-        receiver
+        async {
+            receiver.await.unwrap_or_else(|_| {
+                let reason = "the lock manager was shut down";
+                Err(BackendError::new(BackendErrorKind::Permanent, Applied::Unknown, reason))
+            })
+        }
     }
 }
 
@@ -246,8 +233,6 @@ impl Drop for JobLease {
     /// Stores the job's result if `settle` was never called. A panic counts as a failed attempt.
     /// Otherwise a job that always panics would be retried forever.
     fn drop(&mut self) {
-        let has_left_slot = *self.has_left_slot.get_mut();
-        self.leases.finishing.fetch_sub(has_left_slot.into(), Ordering::AcqRel);
         if self.settled.load(Ordering::Acquire) {
             return;
         }
@@ -262,6 +247,34 @@ impl Drop for JobLease {
         } else {
             JobResult::HandedBack
         };
-        drop(self.send_result(result));
+        drop(self.settle(result, true));
+    }
+}
+
+/// Counts a job towards [`MAX_PARKED`].
+struct Parked<'a>(&'a JobLease);
+
+impl<'a> Parked<'a> {
+    /// Above the limit, the oldest job has to go. If the newest did, jobs behind long holds could
+    /// keep it out for ever.
+    fn new(lease: &'a JobLease) -> Self {
+        let mut parked = lease.leases.parked.lock();
+        let oldest = if parked.len() >= MAX_PARKED {
+            parked.pop_first()
+        } else {
+            None
+        };
+        parked.insert((lease.requested, lease.token), lease.recalled.clone());
+        drop(parked);
+        if let Some((_, recalled)) = oldest {
+            recalled.cancel();
+        }
+        Self(lease)
+    }
+}
+
+impl Drop for Parked<'_> {
+    fn drop(&mut self) {
+        self.0.leases.parked.lock().remove(&(self.0.requested, self.0.token));
     }
 }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::captured_call::capture;
 use super::client::{JobClient, StoreRequest};
-use super::enqueue::{FirstAttempt, enqueue};
+use super::enqueue::enqueue;
 use super::job::{FailureReason, Job, JobOutcome};
 use super::{Queued, Ticket};
 use crate::backend::SubscribeTo;
@@ -125,7 +125,7 @@ impl Queue {
             let reason = "the function's `manager` is not the manager of this queue; use that manager's `queue()`";
             return Err(LockError::invalid_option(Some(&call.key), "manager", reason));
         }
-        enqueue(&self.manager, call, FirstAttempt::AtOnce).await
+        enqueue(&self.manager, call).await
     }
 
     /// Returns the number of jobs in each state.
@@ -249,7 +249,11 @@ impl Queue {
                 FindReply::Cancelled => return Ok(JobOutcome::Cancelled),
                 FindReply::Nothing => return Ok(JobOutcome::Unknown),
             }
-            let _woken = unconstrained(timeout(WAIT_POLL_INTERVAL, subscription.notified())).await;
+            let _woken = unconstrained(timeout(
+                WAIT_POLL_INTERVAL.min(client.store.poll_interval()),
+                subscription.notified(),
+            ))
+            .await;
         }
     }
 

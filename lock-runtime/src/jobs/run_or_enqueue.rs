@@ -19,10 +19,6 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, MAX_DURATION};
 
-/// How long a worker waits for the lock of a job that is due. The wait is short, because the job
-/// counts towards the worker's concurrency meanwhile.
-const MAX_WAIT_IN_QUEUE: Duration = Duration::from_secs(1);
-
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
 /// The generated code declares the `JobCall` before the body's future. Locals are dropped in
@@ -51,6 +47,12 @@ pub enum Entered<R> {
     Over(Box<BodyOutcome<R>>),
 }
 
+impl<R> Entered<R> {
+    fn refused(output: R) -> Self {
+        Self::Over(Box::new(BodyOutcome::Refused(output)))
+    }
+}
+
 impl<R> JobCall<R> {
     /// Creates a call that has not acquired its lock yet.
     #[must_use]
@@ -61,19 +63,17 @@ impl<R> JobCall<R> {
             returns,
             function,
             delay: None,
-            job: JobRun::starting(function),
+            job: JobRun::starting(function.path),
             manager: None,
             taken: None,
         }
     }
 
-    /// Sets the manager to use instead of the installed one. Does nothing if a worker makes this
-    /// call, because a job always uses its worker's manager.
+    /// Sets the manager to use instead of the installed one. A job always uses its worker's
+    /// manager.
     pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
-        if self.job.is_none() {
-            self.inner.manager(manager);
-            self.manager = Some(manager.manager().clone());
-        }
+        self.inner.manager(manager);
+        self.manager = Some(manager.manager().clone());
     }
 
     /// Sets the option `delay` for this call.
@@ -81,72 +81,57 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Acquires the lock. A direct call tries only once, and so does a job that a worker runs ahead
-    /// of schedule. A job that is due waits briefly for the lock.
+    /// Acquires the lock, or decides that the call becomes a job.
     pub async fn enter(&mut self) -> Entered<R> {
-        match Box::pin(self.try_enter()).await {
-            Ok(entered) => entered,
-            Err(error) => Entered::Over(Box::new(BodyOutcome::Refused(self.refuse(error)))),
+        if captured_call::is_wanted() {
+            self.taken = self.inner.requested_key().cloned();
+            return Entered::Taken;
+        }
+        match self.job.clone() {
+            Some(job) => Box::pin(self.enter_as_job(&job)).await.unwrap_or_else(|report| {
+                job.set_report(report);
+                // The worker ignores this output.
+                Entered::refused((self.returns.queued)(job.runner().ticket()))
+            }),
+            None => Box::pin(self.enter_directly())
+                .await
+                .unwrap_or_else(|error| Entered::refused((self.returns.refused)(error))),
         }
     }
 
-    async fn try_enter(&mut self) -> Result<Entered<R>, LockError> {
-        if captured_call::is_wanted() {
-            self.taken = self.inner.requested_key().cloned();
-            return Ok(Entered::Taken);
-        }
+    async fn enter_as_job(&mut self, job: &JobRun) -> Result<Entered<R>, RunReport> {
+        let key = self
+            .inner
+            .requested_key()
+            .cloned()
+            .ok_or_else(|| self.inner.take_error())?;
+        let handle = job.runner().acquire(key, self.inner.options()).await?;
+        self.inner.take_lease(Ok(handle))?;
+        Ok(Entered::Held)
+    }
+
+    /// Tries the lock once, for a call by the application.
+    async fn enter_directly(&mut self) -> Result<Entered<R>, LockError> {
         self.check_delay()?;
-        let precondition = match &self.job {
-            Some(job) => {
-                self.inner.manager(job.manager());
-                // If the job is due, wait briefly for its lock, so that the job does not starve on
-                // a busy lock. If the job was leased ahead of schedule (`is_early`) in case its
-                // lock is already free, try only once.
-                let wait = if job.lease().is_early {
-                    Duration::ZERO
-                } else {
-                    MAX_WAIT_IN_QUEUE
-                };
-                self.inner.set(CallOptions::for_worker, wait);
-                self.inner.set(CallOptions::waited_before, job.lease().age);
-                None
-            }
-            None => {
-                let manager = self.manager.clone().or_else(LockManager::current);
-                // If the call has no manager or no key, the acquire below reports that error.
-                match manager.zip(self.inner.requested_key().cloned()) {
-                    Some((manager, key)) => Some(enqueue::no_unfinished_jobs(&manager, key)?),
-                    None => None,
-                }
-            }
+        let manager = self.manager.clone().or_else(LockManager::current);
+        // If the call has no manager or no key, the acquire below reports that error.
+        let precondition = match manager.zip(self.inner.requested_key().cloned()) {
+            Some((manager, key)) => Some(enqueue::no_unfinished_jobs(&manager, key)?),
+            None => None,
         };
-        match (self.inner.acquire(precondition).await, &self.job) {
-            (Ok(()), None) => Ok(Entered::Held),
-            (Ok(()), Some(job)) => {
-                // Confirm the job lease: if it expired while we waited for the lock, another worker
-                // may have run the job.
-                if job.lease().start().await? {
-                    // The lock may have been lost while we waited for the reply to `start`.
-                    self.inner.ensure_held()?;
-                    return Ok(Entered::Held);
-                }
-                job.set_report(RunReport::Superseded);
-                let output = (self.returns.queued)(job.lease().ticket());
-                Ok(Entered::Over(Box::new(BodyOutcome::Refused(output))))
-            }
+        match self.inner.acquire(precondition).await {
+            Ok(()) => Ok(Entered::Held),
             // The holder may be an enclosing body, such as a job that schedules its next step.
-            (Err(LockError::Conflict { key, .. } | LockError::Reentered { key, .. }), None) => {
+            Err(LockError::Conflict { key, .. } | LockError::Reentered { key, .. }) => {
                 self.taken = Some(key);
                 Ok(Entered::Taken)
             }
-            (Err(error), _) => Err(error),
+            Err(error) => Err(error),
         }
     }
 
     fn check_delay(&self) -> Result<(), LockError> {
-        if self.job.is_none()
-            && let Some(delay) = self.delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION)
-        {
+        if let Some(delay) = self.delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION) {
             return Err(LockError::invalid_option(
                 self.inner.requested_key(),
                 "delay",
@@ -169,14 +154,11 @@ impl<R> JobCall<R> {
 
     /// Runs `body` while the call holds the lock.
     pub async fn run<F: Future<Output = R>>(&mut self, body: Pin<&mut F>) -> BodyOutcome<R> {
-        if let (Some(job), Some(handle)) = (&self.job, &self.inner.handle) {
-            job.record_lock(handle.lease());
-        }
         let outcome = self.inner.run(body).await;
         if let (Some(job), BodyOutcome::Finished(output)) = (&self.job, &outcome)
             && (self.returns.is_success)(output)
         {
-            job.lease().record_success();
+            job.runner().record_success();
         }
         outcome
     }
@@ -209,19 +191,6 @@ impl<R> JobCall<R> {
     /// the compensation must run.
     pub fn end_or_lost(&mut self, ended: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
         self.inner.end_or_lost(ended)
-    }
-
-    /// Returns the function's output for a call that failed with `error` before its body ran. If a
-    /// worker made the call, `error` is reported to the [`JobRun`] instead, and the output is a
-    /// placeholder that the worker ignores.
-    fn refuse(&self, error: LockError) -> R {
-        match &self.job {
-            None => (self.returns.refused)(error),
-            Some(job) => {
-                job.set_report(RunReport::Refused(error));
-                (self.returns.queued)(job.lease().ticket())
-            }
-        }
     }
 }
 

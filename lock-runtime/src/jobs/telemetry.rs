@@ -52,7 +52,7 @@ pub(super) fn run_settled(
             debug!(%ticket, "job done, but this worker no longer held the job lease");
             "done"
         }
-        (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
+        (SettleReply::NotLeased, JobResult::Retry { .. } | JobResult::Dead { .. }) => {
             if let Some(suppressed) = context.warnings.admit(Warning::JobLeaseExpired) {
                 warn!(%ticket, suppressed, "the job's lease (`job_ttl`) expired while the job was running; another \
                     worker may run the same job again");
@@ -67,13 +67,21 @@ pub(super) fn run_settled(
             debug!(%ticket, cause, error = shown_error(error), "this worker cannot run the job, and leaves it to other workers");
             "unsupported"
         }
-        (_, JobResult::HandedBack) => {
+        (_, JobResult::HandedBack | JobResult::NoSlot | JobResult::Postponed { error: None, .. }) => {
             debug!(%ticket, "job handed back to the queue");
             "handed back"
         }
-        (_, JobResult::Postponed { delay, error, .. }) => {
-            debug!(%ticket, delay_ms = millis(*delay), error = error.as_deref().map(shown_error), "job could not start, and will be \
-                retried");
+        (
+            _,
+            JobResult::Postponed {
+                delay,
+                error: Some(error),
+            },
+        ) => {
+            if let Some(suppressed) = context.warnings.admit(Warning::JobNotStarted) {
+                warn!(%ticket, delay_ms = millis(*delay), error = shown_error(error), suppressed, "job could not \
+                    start, and will be retried");
+            }
             "again"
         }
         (_, JobResult::Dead { cause, error }) => {

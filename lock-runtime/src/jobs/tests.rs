@@ -74,7 +74,7 @@ async fn calls_on_held_lock_run_later_in_order() {
         tickets.push(ship(&locks, &log, number).await.unwrap().ticket().unwrap());
     }
     let queue = locks.queue();
-    assert_eq!(queue.counts().await.unwrap().delayed, 4);
+    assert_eq!(queue.counts().await.unwrap().due, 4);
 
     let (stop, stopped) = oneshot::channel::<()>();
     let worker = tokio::spawn(locks.worker().state(log.clone()).concurrency(2).run_until(stopped));
@@ -94,8 +94,7 @@ async fn calls_on_held_lock_run_later_in_order() {
     worker.await.unwrap().unwrap();
 }
 
-/// Uses the real clock, because the backoff depends on the holder's age, which is wall-clock time.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn worker_does_not_busy_poll_held_lock() {
     static POLLS: AtomicU32 = AtomicU32::new(0);
     let locks = LockManager::in_memory();

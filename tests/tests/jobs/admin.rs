@@ -76,6 +76,7 @@ async fn cancel_is_idempotent_and_ignores_finished_job() {
 
         let _held = hold(fixture.another_manager(), 8).await;
         let ticket = shop.enqueue(8, "job", Action::Succeed).await;
+        crate::support::until_postponed(locks, ticket).await;
         // A caller may repeat the request after a lost reply.
         for _ in 0..2 {
             assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::Cancelled);
@@ -185,7 +186,7 @@ async fn purge_deletes_only_dead_letters_older_than_given_age() {
         assert_eq!(queue.list(JobState::Dead, 0, 10).await.unwrap()[0].ticket(), fresh);
         shop.enqueue_free(7, "waits", Action::Succeed).await;
         assert_eq!(queue.purge(Duration::ZERO).await.unwrap(), 1);
-        assert_eq!(counts(locks).await, [0, 1, 0, 0]);
+        assert_eq!(counts(locks).await, [1, 0, 0, 0]);
     })
     .await;
 }

@@ -198,23 +198,11 @@ async fn worker_disconnected_before_body_uses_no_attempt() {
         let (shop, guard) = (Shop::new(locks), hold(locks, 7).await);
         let ticket = ship_one_early_attempt(&shop, 7).await.unwrap().ticket().unwrap();
         let cut_off = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(ms(500)));
-        let is_leased = async || get_job(locks, ticket).await.state() == JobState::Running;
-        eventually("the worker is disconnected while it has the job", TIMEOUT, async || {
-            fixture.proxies()[0].freeze();
-            tokio::time::sleep(ms(50)).await;
-            is_leased().await || {
-                fixture.proxies()[0].thaw();
-                tokio::time::sleep(ms(50)).await;
-                false
-            }
-        })
-        .await;
+        crate::support::until_postponed(locks, ticket).await;
+        fixture.proxies()[0].freeze();
         let worker = shop.work(locks);
-        let has_changed = async || get_job(locks, ticket).await.worker() == Some("near");
-        eventually("the other worker has the call", TIMEOUT, has_changed).await;
-        assert_eq!(get_job(locks, ticket).await.attempts_made(), 0);
         guard.release().await.unwrap();
-        until_done(locks, ticket).await;
+        assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done);
         fixture.proxies()[0].thaw();
         worker.stop().await;
         cut_off.stop().await;
@@ -235,12 +223,15 @@ async fn job_with_invalid_option_becomes_dead_letter_after_one_hour() {
     let (shop, guard) = (Shop::new(locks), hold(locks, 7).await);
     let ticket = ship_slowly(&shop, 7).await.unwrap().ticket().unwrap();
     guard.release().await.unwrap();
+    let traces = lock_tests::traces::Traces::of_process();
     let worker = shop.work(&wrong);
     for (minutes, cause) in [(59, None), (2, Some(FailureReason::Refused))] {
         tokio::time::sleep(HOUR / 60 * minutes).await;
         let job = get_job(locks, ticket).await;
         assert_eq!(job.cause(), cause);
         assert!(job.last_error().unwrap().contains("renew"), "{job:?}");
+        let warnings = traces.events(|event| event.is_warning() && event.fields.say(&ticket.to_string()));
+        assert!(warnings[0].fields.say("could not start") && warnings[0].fields.say("renew"));
     }
     worker.stop().await;
 }

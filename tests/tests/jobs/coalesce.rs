@@ -98,15 +98,12 @@ async fn job_that_has_started_or_ended_is_not_shared() {
 }
 
 #[tokio::test]
-async fn job_that_worker_has_postponed_is_shared_and_has_no_error() {
+async fn job_that_waits_for_its_lock_is_shared_and_has_no_error() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let (guard, worker) = (hold(locks, 7).await, shop.work(locks));
         let ticket = request(&shop, "index", Action::Succeed).await;
-        eventually("the job is postponed", TIMEOUT, async || {
-            counts(locks).await == [0, 1, 0, 0]
-        })
-        .await;
+        crate::support::until_postponed(locks, ticket).await;
         assert_eq!(get_job(locks, ticket).await.last_error(), None);
         assert_eq!(request(&shop, "index", Action::Succeed).await, ticket);
         guard.release().await.unwrap();

@@ -52,40 +52,32 @@ async fn held_lock_enqueues_job_without_running_body() {
         let ticket = shop.enqueue(7, "later", Action::Succeed).await;
         assert!(started.elapsed() < BELOW_POLL_INTERVAL);
         assert_eq!(shop.started(), [""; 0]);
-        assert_eq!(counts(fixture.manager()).await, [0, 1, 0, 0]);
+        assert_eq!(counts(fixture.manager()).await, [1, 0, 0, 0]);
         let job = get_job(fixture.another_manager(), ticket).await;
         assert_eq!(job.ticket(), ticket);
-        assert_eq!(job.state(), JobState::Delayed);
+        assert_eq!(job.state(), JobState::Due);
         assert_eq!(job.key().as_str(), key(7));
         let function = job.function().unwrap();
         assert!(function.ends_with("::functions::ship"), "{function}");
         assert_eq!((job.cause(), job.last_error(), job.worker()), (None, None, None));
         // Identical calls are not deduplicated.
         assert_ne!(shop.enqueue(7, "later", Action::Succeed).await, ticket);
-        assert_eq!(counts(fixture.manager()).await, [0, 2, 0, 0]);
+        assert_eq!(counts(fixture.manager()).await, [2, 0, 0, 0]);
     })
     .await;
 }
 
 #[tokio::test]
-async fn defaults_are_twenty_attempts_and_one_second_delay() {
+async fn default_is_twenty_attempts() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let _held = hold(fixture.another_manager(), 7).await;
         ship_by_default(&shop, 7).await.unwrap();
         assert_eq!(shop.started(), [""; 0]);
         let queue = fixture.manager().queue();
-        let mut jobs = queue.list(JobState::Delayed, 0, 10).await.unwrap();
-        // On a slow machine, the job may already be due.
-        jobs.append(&mut queue.list(JobState::Due, 0, 10).await.unwrap());
+        let jobs = queue.list(JobState::Due, 0, 10).await.unwrap();
         assert_eq!(jobs.len(), 1, "{jobs:?}");
         assert_eq!(jobs[0].max_attempts(), 20);
-        let delay = jobs[0]
-            .next_attempt_at()
-            .unwrap()
-            .duration_since(jobs[0].stored_at())
-            .unwrap();
-        assert!((500..=1500).contains(&delay.as_millis()), "{delay:?}");
     })
     .await;
 }
@@ -154,7 +146,7 @@ async fn in_memory_jobs_outlive_their_manager() {
     drop((shop, locks));
 
     let locks = LockManager::connect(URL).await.unwrap();
-    assert_eq!(counts(&locks).await, [0, 1, 0, 0]);
+    assert_eq!(counts(&locks).await, [1, 0, 0, 0]);
     let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
     until_done(&locks, ticket).await;

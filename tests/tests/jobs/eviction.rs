@@ -23,6 +23,7 @@ async fn evict(keys: &[&str]) -> usize {
     tickets.push(shop.enqueue(2, "2a", Action::Succeed).await);
     tickets.push(shop.enqueue(2, "2b", Action::Succeed).await);
 
+    crate::support::until_postponed(locks, tickets[3]).await;
     let names = keys
         .iter()
         .map(|key| format!("lock:distributed-lock:{{queue:lock:}}:{key}"));

@@ -24,7 +24,7 @@ macro_rules! functions {
 }
 
 functions! {
-    // With a delay of an hour, a job runs during a test only if a release wakes a worker.
+    // With a delay of an hour, a job is not retried during a test.
     ship: "order:<order>" (delay = "1h");
     ship_one_attempt: "order:<order>" (delay = "1h", attempts = 1);
     ship_short_delay: "order:<order>" (delay = "200ms", attempts = 3);

@@ -25,10 +25,11 @@ async fn counts_report_jobs_by_state() {
         let _three = hold(fixture.another_manager(), 3).await;
         shop.enqueue(3, "waits", Action::Succeed).await;
         shop.enqueue(3, "waits too", Action::Succeed).await;
-        let [due, delayed, running, dead] = counts(fixture.another_manager()).await;
-        // The second job of order 3 waits for the first, and may count as due or delayed.
-        assert_eq!((due + delayed, running, dead), (2, 1, 1));
-        assert!(delayed >= 1);
+        shop.enqueue_free(4, "is retried in an hour", Action::Recover).await;
+        eventually("all are counted", TIMEOUT, async || {
+            counts(fixture.another_manager()).await == [2, 1, 1, 1]
+        })
+        .await;
         shop.open_gate(1);
         worker.stop().await;
     })
@@ -40,12 +41,9 @@ async fn due_job_is_listed_and_its_age_grows() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
-        let _other = hold(fixture.another_manager(), 8).await;
         let outcome = ship_short_delay(&shop, 7, "soon".into(), Action::Succeed)
             .await
             .unwrap();
-        shop.enqueue(8, "in an hour", Action::Succeed).await;
-        eventually("the job is due", TIMEOUT, async || counts(locks).await == [1, 1, 0, 0]).await;
         let queue = locks.queue();
         let page = queue.list(JobState::Due, 0, 10).await.unwrap();
         assert_eq!(page.len(), 1);
@@ -63,14 +61,14 @@ async fn due_job_is_listed_and_its_age_grows() {
 }
 
 #[tokio::test]
-async fn list_and_get_return_details_of_delayed_job() {
+async fn list_and_get_return_details_of_due_job() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
         let before = SystemTime::now() - ms(1_000);
         let ticket = shop.enqueue(7, "job", Action::Succeed).await;
         let queue = locks.queue();
-        let page = queue.list(JobState::Delayed, 0, 10).await.unwrap();
+        let page = queue.list(JobState::Due, 0, 10).await.unwrap();
         assert_eq!(page.len(), 1);
         let job = &page[0];
         assert_eq!((job.lease_expires_at(), job.died_at()), (None, None));
@@ -79,10 +77,8 @@ async fn list_and_get_return_details_of_delayed_job() {
         assert_eq!(job.key().as_str(), key(7));
         assert_eq!((job.attempts_made(), job.max_attempts()), (0, 20));
         assert!(job.stored_at() >= before && job.stored_at() <= SystemTime::now() + ms(1_000));
-        let delay = job.next_attempt_at().unwrap().duration_since(job.stored_at()).unwrap();
-        let hour = Duration::from_secs(3600);
-        assert!(delay > hour / 2 && delay <= hour + hour / 2, "{delay:?}");
-        for other in [JobState::Due, JobState::Running, JobState::Dead] {
+        assert_eq!(job.next_attempt_at(), Some(job.stored_at()));
+        for other in [JobState::Delayed, JobState::Running, JobState::Dead] {
             assert_eq!(queue.list(other, 0, 10).await.unwrap(), []);
         }
     })
@@ -102,14 +98,14 @@ async fn paginated_list_returns_each_job_once_in_order() {
         let queue = locks.queue();
         let mut seen = Vec::new();
         for (offset, length) in [(0, 4), (4, 4), (8, 2), (12, 0)] {
-            let page = queue.list(JobState::Delayed, offset, 4).await.unwrap();
+            let page = queue.list(JobState::Due, offset, 4).await.unwrap();
             assert_eq!(page.len(), length);
             seen.extend(page);
         }
         assert!(seen.is_sorted_by_key(Job::next_attempt_at));
         assert_eq!(seen.iter().map(Job::ticket).collect::<HashSet<_>>(), tickets);
-        assert_eq!(queue.list(JobState::Delayed, 0, 0).await.unwrap(), []);
-        assert_eq!(queue.list(JobState::Delayed, 0, u32::MAX).await.unwrap().len(), 10);
+        assert_eq!(queue.list(JobState::Due, 0, 0).await.unwrap(), []);
+        assert_eq!(queue.list(JobState::Due, 0, u32::MAX).await.unwrap().len(), 10);
     })
     .await;
 }

@@ -61,7 +61,7 @@ async fn default_size_limit_is_one_mebibyte() {
             "{error:?}"
         );
         ship_named(&shop, 7, 1024 * 1024 - 500).await.unwrap();
-        assert_eq!(counts(fixture.manager()).await, [0, 1, 0, 0]);
+        assert_eq!(counts(fixture.manager()).await, [1, 0, 0, 0]);
     })
     .await;
 }
@@ -94,7 +94,7 @@ async fn full_queue_rejects_jobs_until_one_is_removed() {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
         assert_uncategorized(&error);
-        assert_eq!(counts(&locks).await, [0, 2, 0, 0]);
+        assert_eq!(counts(&locks).await, [2, 0, 0, 0]);
         assert_eq!(shop.started(), [""; 0]);
 
         locks.queue().cancel(first).await.unwrap();

@@ -33,6 +33,7 @@ mod permissions;
 mod requests;
 mod restarts;
 mod rolling_deploy;
+mod slots;
 mod stopping;
 mod support;
 mod tracing;

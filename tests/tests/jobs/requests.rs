@@ -42,23 +42,32 @@ async fn idle_worker_sends_few_requests() {
 }
 
 #[tokio::test]
-async fn worker_does_not_poll_for_held_locks() {
-    const JOBS: u64 = 20;
-    let (_server, proxy, proxied, direct) = behind_proxy().await;
-    let shop = Shop::new(&direct);
-    let mut guards = Vec::new();
-    for order in 0..JOBS {
-        guards.push(hold(&direct, order).await);
-        shop.enqueue(order, &format!("job {order}"), Action::Succeed).await;
-    }
-    let worker = shop.work(&proxied);
-    let requests = requests(&proxy).await;
-    assert!(
-        requests <= 20,
-        "{requests} requests in {WINDOW:?} for {JOBS} waiting jobs"
-    );
-    assert_eq!(shop.started(), [""; 0]);
-    worker.stop().await;
+async fn job_polls_less_often_behind_one_holder_and_keeps_its_place() {
+    let check = async |topology| {
+        let fixture = Fixture::remote(topology, ms(1)).await;
+        let (locks, other, shop) = (
+            fixture.manager(),
+            fixture.another_manager(),
+            Shop::new(fixture.manager()),
+        );
+        let (guard, _worker) = (hold(other, 7).await, shop.work(locks));
+        until_postponed(locks, shop.enqueue(7, "job", Action::Succeed).await).await;
+        let polls = || fixture.proxies()[0].requests_with("lock:order:7");
+        eventually(
+            "a pause that outlasts the position of a call",
+            lock_tests::TIMEOUT,
+            async || {
+                let before = polls();
+                tokio::time::sleep(ms(1_600)).await;
+                polls() == before
+            },
+        )
+        .await;
+        guard.release().await.unwrap();
+        let _next = hold(other, 7).await;
+        assert_eq!(shop.finished(), ["job"]);
+    };
+    join_all([Topology::Redis, Topology::Postgres].map(check)).await;
 }
 
 #[tokio::test]
@@ -142,10 +151,6 @@ async fn worker_with_backlog_pipelines_polls() {
     let fixture = Fixture::remote(Topology::Postgres, ms(20)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
     join_all((0..8).map(|order| shop.enqueue_free(order, "gate", Action::Gate))).await;
-    fixture
-        .database()
-        .unwrap()
-        .sql("UPDATE distributed_lock.job SET due_at = now(), state_at = now()");
     let _worker = WorkerTask::start(shop.worker(fixture.manager()).concurrency(4));
     shop.until_running(4).await;
     proxy.swallow_replies(true);

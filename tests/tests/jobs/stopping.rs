@@ -80,10 +80,6 @@ async fn worker_stopped_during_poll_returns_leased_jobs() {
     let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
     let ticket = shop.enqueue_free(7, "leased too late", Action::Succeed).await;
-    fixture
-        .database()
-        .unwrap()
-        .sql("UPDATE distributed_lock.job SET due_at = now(), state_at = now()");
     proxy.freeze_before_the(1, POLL);
     let worker = shop.work(fixture.manager());
     eventually("the worker polls", BELOW_POLL_INTERVAL, async || proxy.is_frozen()).await;

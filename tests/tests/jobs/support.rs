@@ -376,13 +376,12 @@ pub(crate) fn assert_exclusive(shop: &Shop) {
     assert_eq!(violations, [""; 0]);
 }
 
-/// Waits until a worker has postponed the job, because of an error or a held lock. A worker waits a
-/// second for the lock, so the job's `delay` must be shorter than that.
+/// Waits until the job has failed, or waits for its lock in a worker.
 pub(crate) async fn until_postponed(locks: &LockManager, ticket: Ticket) {
     eventually("a worker has postponed the job", TIMEOUT, async || {
+        let holder = locks.inspect(get_job(locks, ticket).await.key()).await.unwrap();
         let job = get_job(locks, ticket).await;
-        let is_later = |next| next > job.stored_at() + ms(1_000) && next < job.stored_at() + ms(600_000);
-        job.last_error().is_some() || job.next_attempt_at().is_some_and(is_later)
+        job.last_error().is_some() || (holder.is_some_and(|holder| holder.waiters() > 0) && job.worker().is_none())
     })
     .await;
 }

@@ -1,5 +1,4 @@
-//! What makes a job run: the release of its lock, the expiry of its lock, or otherwise its due
-//! time.
+//! What makes a job run: the release of its lock, the expiry of its lock, or a poll.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +8,7 @@ use lock_tests::{Fixture, TIMEOUT, each_backend, poll_until, spawn, until_waited
 use tokio::time::sleep;
 
 use crate::functions::{ship, ship_short_delay};
-use crate::support::{Action, Shop, hold, key, ms, ticket_of, until_done};
+use crate::support::{Action, Shop, WorkerTask, hold, key, ms, ticket_of, until_done, until_postponed};
 
 #[tokio::test]
 async fn every_kind_of_release_wakes_worker() {
@@ -25,8 +24,7 @@ async fn every_kind_of_release_wakes_worker() {
         ] {
             let guard = hold(holder, 7).await;
             let ticket = shop.enqueue(7, how, Action::Succeed).await;
-            // Give the worker time to start watching the lock.
-            sleep(ms(100)).await;
+            until_postponed(own, ticket).await;
             assert_eq!(shop.runs(how), 0, "{how}");
             match how {
                 "drop" => drop(guard),
@@ -74,13 +72,14 @@ async fn job_runs_when_foreign_lock_expires() {
 }
 
 #[tokio::test]
-async fn job_runs_at_due_time_without_notification() {
+async fn job_runs_after_release_without_notification() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     server.cli(&["SET", "lock:order:7", "somebody-else", "NX", "PX", "60000"]);
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let worker = shop.work(locks);
     let outcome = ship_short_delay(&shop, 7, "job".into(), Action::Succeed).await.unwrap();
+    until_waited_for(locks, &key(7)).await;
     // A foreign client releases the lock without a notification.
     server.cli(&["DEL", "lock:order:7"]);
     until_done(locks, outcome.ticket().unwrap()).await;
@@ -132,28 +131,56 @@ async fn worker_is_woken_after_its_connections_are_killed() {
 }
 
 #[tokio::test]
-async fn job_gets_its_turn_among_waiting_calls() {
+async fn backlog_and_calls_take_turns() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let (worker, holder) = (shop.work(locks), hold(locks, 7).await);
-        let ticket = ticket_of(ship_short_delay(&shop, 7, "job".to_owned(), Action::Succeed).await);
-        // A call waits for three seconds, which is longer than a job's try.
+        for number in 0..5 {
+            shop.enqueue(7, &number.to_string(), Action::Sleep { ms: 50 }).await;
+        }
+        let between_jobs = lock_tests::common::Count::default();
         let take_turns = async |locks: &LockManager| loop {
-            locks.lock(key(7)).wait(TIMEOUT).run(sleep(ms(100))).await.unwrap();
+            let body = async {
+                if (1..5).contains(&shop.started().len()) {
+                    between_jobs.add();
+                }
+                sleep(ms(50)).await;
+            };
+            locks.lock(key(7)).wait(TIMEOUT).run(body).await.unwrap();
         };
-        let callers = [locks, fixture.another_manager()].into_iter().cycle().take(30);
+        let callers = [locks, fixture.another_manager(), fixture.another_manager()];
         poll_until(join_all(callers.map(take_turns)), async {
-            until_waited_for(locks, &key(7)).await;
+            let all_wait = async || locks.inspect(key(7)).await.unwrap().unwrap().waiters() >= 4;
+            lock_tests::eventually("all wait", TIMEOUT, all_wait).await;
             drop(holder);
-            until_done(locks, ticket).await;
+            for jobs in 1..=5 {
+                shop.until_started(jobs).await;
+            }
         })
         .await;
+        assert!(between_jobs.get() > 0);
         worker.stop().await;
     })
     .await;
 }
 
-/// Most tries of the job give up, and none may leave its place to a newer call.
+#[tokio::test]
+async fn worker_with_long_poll_interval_is_silent_until_job_is_announced() {
+    let fixture = Fixture::remote(lock_tests::Topology::Postgres, ms(1)).await;
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.another_manager()));
+    let worker = WorkerTask::start(shop.worker(locks).poll_interval(TIMEOUT * 10));
+    let requests = || fixture.proxies()[0].requests_with("");
+    lock_tests::eventually("silence", TIMEOUT, async || {
+        let before = requests();
+        sleep(ms(1_500)).await;
+        requests() == before
+    })
+    .await;
+    until_done(locks, shop.enqueue_free(7, "job", Action::Succeed).await).await;
+    worker.stop().await;
+}
+
+/// The job polls rarely behind such a hold, and must keep its place all the same.
 #[tokio::test(start_paused = true)]
 async fn job_and_calls_take_turns_behind_long_holds() {
     let fixture = Fixture::memory().await;
@@ -168,7 +195,8 @@ async fn job_and_calls_take_turns_behind_long_holds() {
         for round in 0..5 {
             sleep(ms(100)).await;
             ticket_of(ship_short_delay(&shop, 7, round.to_string(), Action::Succeed).await);
-            sleep(ms(200_000)).await;
+            // Each caller has at most one turn before it.
+            sleep(ms(46_000)).await;
             assert_eq!(shop.finished().len(), round + 1);
         }
     })

@@ -32,6 +32,7 @@ async fn worker_with_invalid_settings_fails_to_start() {
     let locks = LockManager::in_memory();
     for (worker, parts) in [
         (locks.worker().concurrency(0), &["`concurrency` is 0"][..]),
+        (locks.worker().poll_interval(ms(0)), &["`poll_interval` is 0"]),
         (locks.worker().job_ttl(ms(499)), &["499ms", "500ms"]),
     ] {
         let result = promptly("the worker fails", worker.run_until(pending::<()>())).await;

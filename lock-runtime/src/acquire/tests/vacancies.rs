@@ -31,7 +31,7 @@ async fn place_stays_vacant_for_as_long_as_it_was_taken() {
 #[tokio::test(start_paused = true)]
 async fn readers_and_jobs_leave_no_vacancy() {
     let job = ResolvedOptions {
-        waited_before: ms(10),
+        job_age: Some(ms(10)),
         ..resolved(&waiting(LONG))
     };
     for options in [resolved(&waiting(LONG).shared()), job] {

@@ -305,13 +305,19 @@ async fn waiter_with_outage_timeout_sends_own_request_if_reply_is_overdue() {
 #[test]
 fn waiter_without_notifications_polls_fast_while_holder_changes() {
     fastrand::seed(7);
-    let mut polls = Polls::new((ms(10), ms(400)));
+    let options = waiting(LONG).backoff(ms(10), ms(400));
+    let mut polls = Polls::new(&crate::options::ResolvedOptions::new(&options, LONG, None, &Key::from("k")).unwrap());
+    let now = crate::background::clock::Clock::Real.now();
+    let timing = crate::acquire::grant::Timing {
+        sent: now,
+        replied: now,
+    };
     let mut delay = |token: &str| {
         let holder = StoredLock {
             value: token.to_owned(),
             ..StoredLock::unknown(None)
         };
-        polls.delay(&holder, ms(1), Some(Coverage::OwnProcess), Duration::ZERO)
+        polls.delay(&holder, timing, Some(Coverage::OwnProcess), Duration::ZERO)
     };
     assert!((0..20).map(|_| delay("first")).max() > Some(ms(100)));
     assert_eq!(["second", "third"].map(delay), [ms(10); 2]);

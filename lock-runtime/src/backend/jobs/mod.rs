@@ -6,16 +6,22 @@
 //! | --- | --- | --- |
 //! | | waiting | `enqueue` |
 //! | waiting | running | `lease` |
+//! | running | parked | `park` |
+//! | parked | running | `start`; `settle` treats both states alike |
+//! | parked | waiting | the lease expired |
 //! | running | ended | `settle` with `Done` |
-//! | running | waiting | `settle` with `Retry`, `Postponed` or `HandedBack`, or the lease expired |
+//! | running | waiting | `settle` with `Retry`, `Postponed`, `HandedBack` or `NoSlot`, or the lease expired |
 //! | running | unsupported | `settle` with `Unsupported` |
 //! | unsupported | running | `lease` by a worker that can run the job |
 //! | running, unsupported | dead | `settle` with `Dead`, no attempt is left, or unsupported for too long |
-//! | waiting, unsupported, dead | ended | `cancel` |
+//! | waiting, parked, unsupported, dead | ended | `cancel` |
 //! | dead | waiting | `retry` |
 //!
 //! Jobs that need the same lock form a *group* and run in the order in which they were enqueued.
 //! Only the first job of a group can be leased, and it stays first until it ends or dies.
+//!
+//! A *parked* job waits for its lock in a worker. It is stored and listed as a waiting job, but no
+//! other worker can lease it before its job lease expires.
 //!
 //! A job becomes *unsupported* if the worker that leased it does not have its function or cannot
 //! deserialize its arguments. The job stays first in its group. Each worker checks the job once,
@@ -60,10 +66,8 @@ pub(crate) struct NewJob {
     /// The key of the lock.
     pub(crate) group: String,
     pub(crate) payload: String,
-    /// The delay before the first attempt, unless the job `is_due`. Retries back off exponentially
-    /// from this value.
+    /// The delay before the first retry. Later ones back off exponentially.
     pub(crate) delay: Duration,
-    pub(crate) is_due: bool,
     /// With `coalesce`, a hash of the function and its arguments. The store keeps it until the job
     /// first [starts](JobBackend::start).
     pub(crate) digest: Option<String>,
@@ -90,9 +94,6 @@ pub(crate) struct LeaseJobsRequest {
     /// How long a job lease lasts unless it is extended.
     pub(crate) lease: Duration,
     pub(crate) worker: String,
-    /// Selects the future jobs to list in [`LeasedJobs::upcoming`]. Ignored if the worker gets as
-    /// many jobs as it asked for.
-    pub(crate) upcoming: LookAhead,
     pub(crate) worker_id: Uuid,
     /// The [`UnsupportedJob::position`] of the last unsupported job that this worker has checked.
     pub(crate) last_checked: u64,
@@ -104,24 +105,9 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) max_unsupported_time: Duration,
 }
 
-/// Selects which upcoming jobs to report to a worker. An upcoming job is the next job for its lock,
-/// but is scheduled for later.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LookAhead {
-    Nothing,
-    /// Up to this many jobs, earliest due time first.
-    Soonest(usize),
-    /// Up to this many jobs with the latest due times. If all delays are equal, these are the
-    /// newest jobs.
-    Latest(usize),
-}
-
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
-    /// Jobs that are scheduled for later, but can start early if their lock is released.
-    /// [`LookAhead`] selects them.
-    pub(crate) upcoming: Vec<UpcomingJob>,
     /// The jobs that this request turned into dead letters, because their worker stopped during the
     /// last attempt or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
@@ -145,20 +131,13 @@ pub(crate) struct LeasedJob {
     pub(crate) attempts_made: u32,
     pub(crate) max_attempts: u32,
     pub(crate) delay: Duration,
-    /// How long before its due time the job was leased. Zero unless the job was leased early
-    /// because its lock may be free.
-    pub(crate) early: Duration,
+    /// How many of the job's last leases in a row have ended with [`JobResult::NoSlot`].
+    pub(crate) missed_slots: u32,
+    /// True if the job still has its [digest](NewJob::digest).
+    pub(crate) coalesces: bool,
     pub(crate) age: Duration,
     /// True if an earlier lease of this job has expired, so the job may have killed a worker.
     pub(crate) is_suspect: bool,
-}
-
-/// A job that is scheduled for later because its lock was held. It is the next job for that lock,
-/// so it can start as soon as the lock is released.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct UpcomingJob {
-    pub(crate) id: Uuid,
-    pub(crate) group: String,
 }
 
 /// A job that no worker could run so far.
@@ -172,8 +151,9 @@ pub(crate) struct UnsupportedJob {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum JobResult {
-    /// The body has finished. The store accepts this result even if another worker has the job
-    /// lease now.
+    /// The body has finished. The store accepts this result even after the job lease has expired,
+    /// unless the job is running elsewhere and is not [suspect](LeasedJob::is_suspect). That worker
+    /// may send no `start`, and would then run the job after its successor.
     Done,
     /// The job failed permanently.
     Dead { cause: String, error: String },
@@ -184,22 +164,16 @@ pub(crate) enum JobResult {
         cause: String,
         error: String,
     },
-    /// The body did not run, because its lock was held or the backend was unavailable. Like
-    /// `Retry`, but does not count as an attempt.
-    ///
-    /// If `for_lock` is set, the job is waiting for its lock, and can start early when that lock is
-    /// released. A held lock is no `error`. The job then has none, unless a run has failed or
-    /// crashed.
-    Postponed {
-        delay: Duration,
-        for_lock: bool,
-        error: Option<String>,
-    },
+    /// The body did not run. Like `Retry`, but does not count as an attempt. Without an `error`,
+    /// the job keeps only that of a run that has failed or crashed.
+    Postponed { delay: Duration, error: Option<String> },
     /// The worker cannot run the job. Does not count as an attempt.
     Unsupported { cause: String, error: String },
     /// The worker returns the job unfinished, so that another worker can run it. This does not
     /// count as an attempt, and the job keeps its scheduled time.
     HandedBack,
+    /// Like `HandedBack`, for a job that got its lock while its worker had no free slot.
+    NoSlot,
 }
 
 /// The result of the run of the job `id` under the job lease `token`.
@@ -213,16 +187,16 @@ pub(crate) struct Settlement {
 }
 
 impl JobResult {
-    /// Returns what a server gets: the result's name, its delay, `for_lock`, its cause and its
-    /// error.
-    pub(crate) fn parts(&self) -> (&'static str, Duration, bool, &str, Option<&str>) {
+    /// Returns what a server gets: the result's name, its delay, its cause and its error.
+    pub(crate) fn parts(&self) -> (&'static str, Duration, &str, Option<&str>) {
         match self {
-            Self::Done => ("done", Duration::ZERO, false, "", None),
-            Self::HandedBack => ("handed_back", Duration::ZERO, false, "", None),
-            Self::Dead { cause, error } => ("dead", Duration::ZERO, false, cause, Some(error)),
-            Self::Unsupported { cause, error } => ("unsupported", Duration::ZERO, false, cause, Some(error)),
-            Self::Retry { delay, cause, error } => ("retry", *delay, false, cause, Some(error)),
-            Self::Postponed { delay, for_lock, error } => ("postponed", *delay, *for_lock, "", error.as_deref()),
+            Self::Done => ("done", Duration::ZERO, "", None),
+            Self::HandedBack => ("handed_back", Duration::ZERO, "", None),
+            Self::NoSlot => ("no_slot", Duration::ZERO, "", None),
+            Self::Dead { cause, error } => ("dead", Duration::ZERO, cause, Some(error)),
+            Self::Unsupported { cause, error } => ("unsupported", Duration::ZERO, cause, Some(error)),
+            Self::Retry { delay, cause, error } => ("retry", *delay, cause, Some(error)),
+            Self::Postponed { delay, error } => ("postponed", *delay, "", error.as_deref()),
         }
     }
 }
@@ -243,11 +217,10 @@ pub(crate) enum SettleReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum JobState {
-    /// The next attempt is due. The job is waiting for a free worker, or for an earlier job that
-    /// needs the same lock.
+    /// The next attempt is due. The job is waiting for a free worker, for its lock, or for an
+    /// earlier job that needs the same lock.
     Due,
-    /// The next attempt is scheduled for later. If the job was postponed because its lock was held,
-    /// it starts as soon as the lock is released.
+    /// The next attempt is scheduled for later.
     Delayed,
     /// A worker is running the job.
     Running,
@@ -293,7 +266,7 @@ pub struct QueueCounts {
     /// Dead letters: jobs in [`JobState::Dead`].
     pub dead: u64,
     /// How long the oldest due job has been due, or `None` if no job is due. If this time keeps
-    /// growing, there are too few workers.
+    /// growing, there are too few workers, or a job's lock stays held.
     pub oldest_due: Option<Duration>,
 }
 
@@ -390,6 +363,11 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
         format!("{}:{id}", self.channel())
     }
 
+    /// Returns how often to look for changes that no notification has announced.
+    fn poll_interval(&self) -> Duration {
+        Duration::from_secs(10)
+    }
+
     /// Adds a job behind the other jobs that need the same lock.
     ///
     /// A coalesced request leaves no trace. If it is sent again, it counts as one more equal call.
@@ -398,8 +376,7 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 
-    /// Leases jobs that are due, or whose lock may be free. Jobs listed in `request.supported` are
-    /// leased first.
+    /// Leases jobs that are due. Jobs listed in `request.supported` are leased first.
     ///
     /// The store first ends all expired job leases. An expiry counts as a failed attempt only if
     /// the job's body had [started](Self::start), and it is
@@ -413,20 +390,18 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// Returns whether each lease was still valid.
     fn extend(&self, leases: &[(Uuid, Uuid)], lease: Duration, timeout: Duration) -> BackendFuture<'_, Vec<bool>>;
 
+    /// Extends a job lease, and records that the job waits for its lock. Returns false, and changes
+    /// nothing, if the lease is invalid or the job has started.
+    fn park(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool>;
+
     /// Extends a job lease, and records that the job's body is starting. Returns false if the lease
     /// is invalid.
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool>;
 
     /// Stores a job's result and ends its lease.
     ///
-    /// If the job ends or dies, the next job for the same lock can be leased at once. That job's
-    /// due time is moved to at least [`NewJob::delay`] from now, so a run that starts at once is
-    /// early. An early run that finds the lock held does not count as an attempt.
+    /// If the job ends or dies, the next job for the same lock can be leased at once.
     fn settle(&self, run: &Settlement, timeout: Duration) -> BackendFuture<'_, SettleReply>;
-
-    /// Allows a job to be leased before its due time, because its lock may have been released. Does
-    /// nothing unless the job is waiting for that lock and is the first job of its group.
-    fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Tells all workers that an operator has changed the job queue, so that they can log the
     /// change.

@@ -34,7 +34,7 @@ struct LockTableState {
     /// The locks by name, sorted so that `list` can return them in pages. Expired locks may stay
     /// here until the next `sweep`.
     locks: BTreeMap<Box<str>, Lock>,
-    /// The notifier for each lock name, job channel, or owner token of a waiter. An entry without
+    /// The notifier for each job channel, or owner token of a waiter. An entry without
     /// subscribers stays until the next `sweep`.
     topics: HashMap<String, Weak<Notifier>>,
     origin: Origin,
@@ -219,7 +219,6 @@ impl LockTable {
             if let Some(token) = first.map(|first| first.value.token.to_string()) {
                 state.notify(&token);
             }
-            state.notify(claim.name());
             state.settle(claim.name(), now);
             released
         })
@@ -255,7 +254,6 @@ impl LockTable {
                 state.released_by_force.truncate(MAX_FORCED_RELEASES - 1);
                 state.released_by_force.push_front((holder.value.token, by.to_owned()));
             }
-            state.notify(name);
             state.settle(name, now);
             !holders.is_empty()
         })
@@ -286,7 +284,7 @@ impl LockTable {
         self.state().unix_micros(Clock::for_caller().now()) / 1_000
     }
 
-    /// Subscribes to the release of a lock, or to a job channel.
+    /// Subscribes to a waiter's owner token, or to a job channel.
     pub(super) fn subscribe(&self, name: &str) -> NotifierSubscription {
         let mut state = self.state();
         state.sweep(Clock::for_caller().now());

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::json::millis;
 use crate::backend::jobs::{
-    JobCounts, JobRecord, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS,
-    MIN_ATTEMPTS_AFTER_DEATHS, NewJob, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
+    JobCounts, JobRecord, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS,
+    MIN_ATTEMPTS_AFTER_DEATHS, NewJob, UNSUPPORTED_ERROR, UnsupportedJob,
 };
 
 /// No more jobs are added to a reply once its payloads exceed this size.
@@ -37,7 +37,6 @@ pub(super) enum Request<'a> {
         key: &'a str,
         payload: &'a str,
         digest: Option<&'a str>,
-        due_in_ms: u64,
         delay_ms: u64,
         attempts: u32,
         limit: u64,
@@ -50,8 +49,6 @@ pub(super) enum Request<'a> {
         lease_ms: u64,
         worker: &'a str,
         worker_id: Uuid,
-        soonest: usize,
-        latest: usize,
         supported: &'a [Uuid],
         last_checked: u64,
         check_limit: usize,
@@ -65,9 +62,14 @@ pub(super) enum Request<'a> {
     Extend {
         tokens: Vec<Uuid>,
         lease_ms: u64,
-        /// Omitted if false, because the server only checks whether the field is present.
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        starts: bool,
+    },
+    Park {
+        token: Uuid,
+        lease_ms: u64,
+    },
+    Start {
+        token: Uuid,
+        lease_ms: u64,
     },
     Settle {
         id: Uuid,
@@ -75,12 +77,8 @@ pub(super) enum Request<'a> {
         notify: bool,
         result: &'a str,
         delay_ms: u64,
-        waits_for_lock: bool,
         cause: &'a str,
         error: Option<&'a str>,
-    },
-    MakeDue {
-        id: Uuid,
     },
     #[cfg(feature = "__admin")]
     Announce {
@@ -125,7 +123,6 @@ impl<'a> Request<'a> {
             key: &job.group,
             payload: &job.payload,
             digest: job.digest.as_deref(),
-            due_in_ms: if job.is_due { 0 } else { millis(job.delay) },
             delay_ms: millis(job.delay),
             attempts: job.max_attempts,
             limit: job.limit,
@@ -133,18 +130,11 @@ impl<'a> Request<'a> {
     }
 
     pub(super) fn lease(request: &'a LeaseJobsRequest) -> Self {
-        let (soonest, latest) = match request.upcoming {
-            LookAhead::Nothing => (0, 0),
-            LookAhead::Soonest(most) => (most, 0),
-            LookAhead::Latest(most) => (0, most),
-        };
         Self::Lease {
             tokens: &request.tokens,
             lease_ms: millis(request.lease),
             worker: &request.worker,
             worker_id: request.worker_id,
-            soonest,
-            latest,
             supported: &request.supported,
             last_checked: request.last_checked,
             check_limit: request.check_limit,
@@ -196,7 +186,8 @@ pub(super) struct Job {
     error: Option<String>,
     token: Option<Uuid>,
     delay_ms: Option<u64>,
-    early_ms: Option<u64>,
+    missed_slots: u32,
+    coalesces: bool,
     age_ms: Option<u64>,
 }
 
@@ -226,7 +217,8 @@ impl Job {
             attempts_made: self.tried,
             max_attempts: self.attempts,
             delay: Duration::from_millis(self.delay_ms?),
-            early: Duration::from_millis(self.early_ms?),
+            missed_slots: self.missed_slots,
+            coalesces: self.coalesces,
             age: Duration::from_millis(self.age_ms?),
             is_suspect: self.stalls > 0,
         })
@@ -236,7 +228,6 @@ impl Job {
 #[derive(Deserialize)]
 pub(super) struct Leased {
     leased: Vec<Job>,
-    upcoming: Vec<(Uuid, String)>,
     dead: Vec<Uuid>,
     unsupported: Vec<Job>,
     next_ms: Option<u64>,
@@ -244,7 +235,6 @@ pub(super) struct Leased {
 
 impl Leased {
     pub(super) fn into_jobs(self) -> Option<LeasedJobs> {
-        let upcoming = |(id, group)| UpcomingJob { id, group };
         let unsupported = |job: Job| UnsupportedJob {
             id: job.id,
             position: job.state_us,
@@ -252,7 +242,6 @@ impl Leased {
         };
         Some(LeasedJobs {
             leased: self.leased.into_iter().map(Job::into_leased).collect::<Option<_>>()?,
-            upcoming: self.upcoming.into_iter().map(upcoming).collect(),
             dead: self.dead,
             unsupported: self.unsupported.into_iter().map(unsupported).collect(),
             next: self.next_ms.map(Duration::from_millis),

@@ -83,6 +83,12 @@ impl JobBackend for PostgresJobBackend {
         format!("job {id}")
     }
 
+    /// A job that is enqueued in the application's transaction sends no notification, and a pooler
+    /// passes on none.
+    fn poll_interval(&self) -> Duration {
+        Duration::from_millis(500)
+    }
+
     fn enqueue(&self, job: &NewJob, timeout: Duration) -> Reply<EnqueueReply> {
         read(self.change(Request::enqueue(job), timeout), |reply| match reply {
             Value::Null => Some(EnqueueReply::Stored),
@@ -106,30 +112,28 @@ impl JobBackend for PostgresJobBackend {
         let request = Request::Extend {
             tokens: leases.iter().map(|(_, token)| *token).collect(),
             lease_ms: millis(lease),
-            starts: false,
         };
         self.change(request, timeout)
     }
 
+    fn park(&self, _id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> Reply<bool> {
+        let lease_ms = millis(lease);
+        self.change(Request::Park { token, lease_ms }, timeout)
+    }
+
     fn start(&self, _id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> Reply<bool> {
-        let request = Request::Extend {
-            tokens: vec![token],
-            lease_ms: millis(lease),
-            starts: true,
-        };
-        let reply = self.change(request, timeout);
-        Box::pin(reply.map_ok(|[is_started]: [bool; 1]| is_started))
+        let lease_ms = millis(lease);
+        self.change(Request::Start { token, lease_ms }, timeout)
     }
 
     fn settle(&self, run: &Settlement, timeout: Duration) -> Reply<SettleReply> {
-        let (result, delay, waits_for_lock, cause, error) = run.result.parts();
+        let (result, delay, cause, error) = run.result.parts();
         let request = Request::Settle {
             id: run.id,
             token: run.token,
             notify: run.notify,
             result,
             delay_ms: millis(delay),
-            waits_for_lock,
             cause,
             error,
         };
@@ -139,10 +143,6 @@ impl JobBackend for PostgresJobBackend {
             "not leased" => Some(SettleReply::NotLeased),
             _ => None,
         })
-    }
-
-    fn make_due(&self, id: Uuid, timeout: Duration) -> Reply<()> {
-        self.change(Request::MakeDue { id }, timeout)
     }
 
     #[cfg(feature = "__admin")]

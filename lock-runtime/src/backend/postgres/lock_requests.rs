@@ -39,7 +39,6 @@ pub(super) enum Request<'a> {
         names: [&'a str; 1],
         by: &'a str,
         only: Option<&'a str>,
-        namespace: &'a str,
     },
     Recall {
         kind: &'a str,
@@ -176,7 +175,6 @@ pub(super) struct Release<'a> {
     /// How long the lock stays held after the release. If `None`, the request only stores `result`
     /// and does not release the lock.
     pub(super) keep_ms: Option<u64>,
-    pub(super) namespace: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) successor: Option<Box<Acquire<'a>>>,
     #[serde(flatten)]
@@ -190,7 +188,7 @@ pub(crate) struct StoreResult<'a> {
 }
 
 impl<'a> Release<'a> {
-    pub(super) fn new(claim: &'a Claim, after: Option<AfterRelease>, namespace: &'a str) -> Self {
+    pub(super) fn new(claim: &'a Claim, after: Option<AfterRelease>) -> Self {
         Self {
             names: [claim.name()],
             token: claim.value.token,
@@ -198,7 +196,6 @@ impl<'a> Release<'a> {
                 AfterRelease::Nothing => 0,
                 AfterRelease::TakenFor(time) => millis(time),
             }),
-            namespace,
             successor: None,
             result: None,
         }

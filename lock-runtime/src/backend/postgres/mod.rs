@@ -67,7 +67,6 @@ const MAX_NAMESPACE_BYTES: usize = 256;
 #[derive(Clone)]
 pub(crate) struct PostgresBackend {
     database: Arc<Database>,
-    namespace: Arc<str>,
 }
 
 struct Database {
@@ -172,7 +171,6 @@ impl PostgresBackend {
         };
         Ok(Self {
             database: Arc::new(database),
-            namespace: settings.namespace.as_str().into(),
         })
     }
 
@@ -238,7 +236,7 @@ impl PostgresBackend {
         release: backend::Release,
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + use<> {
-        let mut request = Release::new(claim, Some(release.after), &self.namespace);
+        let mut request = Release::new(claim, Some(release.after));
         request.successor = release
             .successor
             .map(|next| Box::new(Acquire::of_successor(claim.name(), &next)));
@@ -404,7 +402,7 @@ impl Backend for PostgresBackend {
             let listen = || AbortOnDropHandle::new(background.spawn(listener::run(Arc::clone(connector))));
             self.database.listener.get_or_init(listen);
         }
-        connector.topics.subscribe(to, &connector.background)
+        connector.topics.subscribe(to)
     }
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
@@ -437,7 +435,6 @@ impl Admin for PostgresBackend {
             names: [request.name],
             by: request.by,
             only: request.only,
-            namespace: &self.namespace,
         };
         self.send_with_retries(request, timeout)
     }
@@ -451,7 +448,7 @@ impl Admin for PostgresBackend {
 
 impl ResultBackend for PostgresBackend {
     fn store<'a>(&'a self, request: backend::StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
-        let mut release = Release::new(request.claim, request.release, &self.namespace);
+        let mut release = Release::new(request.claim, request.release);
         release.result = Some(StoreResult {
             result: &request.result.record,
             result_ms: json::millis(request.result.ttl),
@@ -522,10 +519,7 @@ impl AllNamespaces for PostgresBackend {
         Box::pin(async move { Ok(held.await?.into_iter().flatten().collect()) })
     }
 
-    fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend> {
-        Arc::new(Self {
-            database: Arc::clone(&self.database),
-            namespace: namespace.into(),
-        })
+    fn in_namespace(&self, _namespace: &str) -> Arc<dyn Backend> {
+        Arc::new(self.clone())
     }
 }

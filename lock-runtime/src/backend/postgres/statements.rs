@@ -12,16 +12,8 @@ use super::lock_requests::Request;
 pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
     ("CALL distributed_lock.run($1)", &[Type::TEXT]),
     (
-        "CALL distributed_lock.run_one_lock($1, $2, $3::uuid, $4, $5::uuid, $6, $7)",
-        &[
-            Type::TEXT,
-            Type::TEXT,
-            Type::TEXT,
-            Type::TEXT,
-            Type::TEXT,
-            Type::TEXT,
-            Type::INT8,
-        ],
+        "CALL distributed_lock.run_one_lock($1, $2, $3::uuid, $4::uuid, $5, $6)",
+        &[Type::TEXT, Type::TEXT, Type::TEXT, Type::TEXT, Type::TEXT, Type::INT8],
     ),
 ];
 
@@ -35,8 +27,8 @@ pub(super) struct Encoded {
     /// request without delay.
     pub(super) written: Option<Arc<Notify>>,
     /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
-    /// `(token, namespace, None)` for a release, `(token, value, Some(ttl))` for an acquire.
-    parameters: Option<(String, String, Option<i64>)>,
+    /// `(token, None)` for a release, `(token, Some((value, ttl)))` for an acquire.
+    parameters: Option<(String, Option<(String, i64)>)>,
 }
 
 impl Encoded {
@@ -67,7 +59,7 @@ impl From<Request<'_>> for Encoded {
             // text.
             _ if encoded.json.contains(json::ESCAPE) => None,
             Request::Release(release) if release.keep_ms == Some(0) && release.successor.is_none() => {
-                Some((release.token.to_string(), release.namespace.to_owned(), None))
+                Some((release.token.to_string(), None))
             }
             Request::Acquire(acquire)
                 if acquire.mode == "exclusive"
@@ -76,7 +68,7 @@ impl From<Request<'_>> for Encoded {
                     && acquire.fences.is_none() =>
             {
                 let ttl_ms = acquire.ttl_ms.cast_signed();
-                Some((acquire.token.to_string(), acquire.value, Some(ttl_ms)))
+                Some((acquire.token.to_string(), Some((acquire.value, ttl_ms))))
             }
             _ => None,
         };
@@ -90,7 +82,7 @@ pub(super) struct Batch {
     json: String,
     /// The extra arguments for the fast-path SQL procedure `run_one_lock`, or `None` if this batch
     /// needs the general procedure `run`.
-    one_lock: Option<([Option<String>; 5], Option<i64>)>,
+    one_lock: Option<([Option<String>; 4], Option<i64>)>,
 }
 
 impl Batch {
@@ -119,15 +111,16 @@ impl Batch {
 
 /// Builds the arguments for the fast-path SQL procedure `run_one_lock`. Returns `None` unless the
 /// batch is a release, an acquire, or a release and then an acquire of the same lock.
-fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 5], Option<i64>)> {
-    let (mut texts, mut ttl_ms) = ([const { None }; 5], None);
+fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 4], Option<i64>)> {
+    let (mut texts, mut ttl_ms) = ([const { None }; 4], None);
     for mut request in requests {
-        let (name, (token, text, ttl)) = (request.names.pop(), request.parameters?);
-        let place = if ttl.is_none() { 1 } else { 3 };
+        let (name, (token, acquire)) = (request.names.pop(), request.parameters?);
+        let (value, ttl) = acquire.unzip();
+        let place = if ttl.is_none() { 1 } else { 2 };
         if ttl_ms.is_some() || texts[place].is_some() || (texts[0].is_some() && texts[0] != name) {
             return None;
         }
-        (texts[0], texts[place], texts[place + 1], ttl_ms) = (name, Some(token), Some(text), ttl);
+        (texts[0], texts[place], texts[3], ttl_ms) = (name, Some(token), value, ttl);
     }
     Some((texts, ttl_ms))
 }

@@ -1,10 +1,8 @@
-//! Wakes this process's lock waiters and job workers, when the server sends a notification or when
-//! it is time to poll.
+//! Wakes this process's lock waiters and job workers, when the server sends a notification.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -12,18 +10,10 @@ use tokio::sync::Notify;
 use super::json;
 use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
 use crate::backend::{BoxFuture, Coverage, Notification, SubscribeTo, Subscription};
-use crate::background::clock::BootInstant;
-use crate::background::runtime::RuntimeRef;
 use crate::sync::Mutex;
 
 /// The prefix of the topic for one claim in a wait queue.
 const WAITER: &str = "waiter ";
-/// How often workers poll. Polling is needed because a job that is enqueued in a user's transaction
-/// sends no notification.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Without `LISTEN`, a worker polls each lock that it watches. To limit the load, the poll interval
-/// is this value times the number of locks, but at least `POLL_INTERVAL`.
-const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
@@ -31,24 +21,22 @@ pub(super) struct Subscriptions {
     by_name: Mutex<HashMap<String, Weak<Notifier>>>,
     /// True while a `LISTEN` connection is open, so that notifications from other processes arrive.
     is_listening: AtomicBool,
-    /// Notified when a subscriber arrives or polls. A waiter subscribes again for each poll.
+    /// Notified when a subscriber arrives, or waits again after a poll.
     pub(super) used: Notify,
 }
 
 impl Subscriptions {
-    pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>, background: &RuntimeRef) -> Box<dyn Subscription> {
+    pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         let name = match to {
-            SubscribeTo::Grant(claim) => {
-                return Box::new(WaiterSubscription {
-                    messages: self.topic(format!("{WAITER}{}", claim.value.token)).subscribe(),
-                    topics: Arc::clone(self),
-                });
-            }
-            SubscribeTo::Release(name) => format!("lock {name}"),
+            SubscribeTo::Grant(claim) => format!("{WAITER}{}", claim.value.token),
+            SubscribeTo::Release(name) => name.to_owned(),
             #[cfg(feature = "queue")]
             SubscribeTo::Jobs(channel) => channel.to_owned(),
         };
-        self.subscribe_topic(name, matches!(to, SubscribeTo::Release(_)), background)
+        Box::new(TopicSubscription {
+            messages: self.topic(name).subscribe(),
+            topics: Arc::clone(self),
+        })
     }
 
     fn topic(&self, name: String) -> Arc<Notifier> {
@@ -73,21 +61,6 @@ impl Subscriptions {
 
     fn find(&self, name: &str) -> Option<Arc<Notifier>> {
         self.by_name.lock().get(name).and_then(Weak::upgrade)
-    }
-
-    fn subscribe_topic(
-        self: &Arc<Self>,
-        name: String,
-        is_watch: bool,
-        background: &RuntimeRef,
-    ) -> Box<dyn Subscription> {
-        Box::new(PollingSubscription {
-            messages: self.topic(name).subscribe(),
-            topics: Arc::downgrade(self),
-            watch: is_watch.then(|| Arc::clone(self)),
-            background: background.clone(),
-            next_poll: None,
-        })
     }
 
     /// Handles a message of the form `[topic, note]` by waking the topic's subscribers. A waiter's
@@ -127,13 +100,16 @@ fn parse_grant(note: &str) -> Option<Notification> {
     })
 }
 
-struct WaiterSubscription {
+/// It is ready at once, even if the `LISTEN` connection is not open yet. No change is missed,
+/// because all subscribers are woken when that connection opens.
+struct TopicSubscription {
     messages: NotifierSubscription,
     topics: Arc<Subscriptions>,
 }
 
-impl Subscription for WaiterSubscription {
+impl Subscription for TopicSubscription {
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
+        self.topics.used.notify_waiters();
         self.messages.notified()
     }
 
@@ -143,51 +119,5 @@ impl Subscription for WaiterSubscription {
         } else {
             Coverage::OwnProcess
         }
-    }
-}
-
-struct PollingSubscription {
-    messages: NotifierSubscription,
-    /// `Some` if this subscription belongs to a worker that watches for a lock's release. Such a
-    /// subscription polls only while there is no `LISTEN` connection. With `None`, the subscription
-    /// always polls.
-    watch: Option<Arc<Subscriptions>>,
-    topics: Weak<Subscriptions>,
-    background: RuntimeRef,
-    /// When the next poll is due. It is stored here, so that cancelling a wait does not restart the
-    /// timer.
-    next_poll: Option<BootInstant>,
-}
-
-impl PollingSubscription {
-    fn interval(&self) -> Option<Duration> {
-        let Some(topics) = &self.watch else {
-            return Some(POLL_INTERVAL);
-        };
-        // Estimate the number of watched locks from the reference count: each watch holds a clone
-        // of this `Arc`.
-        let watches = u32::try_from(Arc::strong_count(topics)).unwrap_or(u32::MAX);
-        (!topics.is_listening()).then(|| POLL_INTERVAL.max(POLL_INTERVAL_PER_WATCH * watches))
-    }
-}
-
-impl Subscription for PollingSubscription {
-    /// Resolves immediately, even if the `LISTEN` connection is not open yet. No change is missed,
-    /// because all subscribers are woken when that connection opens.
-    fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        Box::pin(async move {
-            match (self.interval(), self.background.get()) {
-                (Some(interval), Some(background)) if !background.is_stopped() => {
-                    let next_poll = *self.next_poll.get_or_insert(background.clock.now().plus(interval));
-                    let _message_or_timer = background.timeout_at(next_poll, self.messages.changed()).await;
-                    self.next_poll = None;
-                    if let Some(topics) = self.topics.upgrade() {
-                        topics.used.notify_waiters();
-                    }
-                }
-                _ => self.messages.changed().await,
-            }
-            Notification::Changed
-        })
     }
 }

@@ -10,7 +10,7 @@ use super::client::batch::{Operation, command};
 use super::client::connection::Connection;
 use super::client::script::{AcquireScript, ScriptCall};
 use super::client::topology::unsplit;
-use super::scripts::{ACQUIRE, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE, TokenArg};
+use super::scripts::{ACQUIRE, ACQUIRE_FOR_JOB, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE, TokenArg};
 use super::{RedisBackend, micros, millis, reply};
 use crate::backend::cleanup::{self, AcquireGuard};
 use crate::backend::redis::client::error::is_forbidden;
@@ -181,7 +181,8 @@ impl RedisBackend {
     fn acquire_script(&self, claim: &Claim, request: &AcquireRequest) -> ScriptCall {
         let (keys, names) = (claim.keys.all(), self.names());
         let result = request.max_result_len.map(|_| names.result(claim.name()));
-        let script = ACQUIRE
+        let script = if request.is_job { &ACQUIRE_FOR_JOB } else { &ACQUIRE };
+        let script = script
             .keys(3 * keys.len() + 1 + usize::from(result.is_some()))
             .args(keys.iter().map(|key| self.lock_keys(key.name())))
             .arg((names.fences(claim.name()), result))

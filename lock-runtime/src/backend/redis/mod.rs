@@ -56,15 +56,14 @@ use self::client::sentinel::SentinelLocator;
 use self::client::topology::Topology;
 use self::client::url;
 use self::key_names::KeyNames;
-use self::scripts::{RAISE_STREAM, WATCH};
+use self::scripts::RAISE_STREAM;
 use self::server_check::HealthChecked;
 use self::subscriptions::{ChannelSubscription, Subscriptions};
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, Backend, BackendError, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim,
-    Notification, REPLY_TIMEOUT, Release, Released, Renewals, Renewed, SubscribeTo, Subscription, cleanup,
-    renewed_together, retry_transient,
+    Release, Released, Renewals, Renewed, SubscribeTo, Subscription, cleanup, renewed_together, retry_transient,
 };
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -217,13 +216,6 @@ impl RedisBackend {
         self.0.subscriptions.subscribe(self.names().free_channel(name))
     }
 
-    /// Marks the lock so that its current holder publishes the release. Returns false if the lock
-    /// is free.
-    async fn watch(&self, name: &str) -> BackendResult<bool> {
-        let (script, deadline) = (WATCH.keys(1).arg(name), self.deadline(REPLY_TIMEOUT)?);
-        Ok(self.0.topology.run(name, &script, &deadline).await? != Value::Int(0))
-    }
-
     /// Runs a command on a key stored next to the lock `name`, such as its cached result. Retries
     /// may run the command twice.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
@@ -350,12 +342,7 @@ impl Backend for RedisBackend {
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         match to {
             SubscribeTo::Grant(claim) => Box::new(self.0.subscriptions.subscribe_claim(claim)),
-            SubscribeTo::Release(name) => Box::new(WatchedRelease {
-                backend: self.clone(),
-                channel: self.subscribe_release(name),
-                name: name.to_owned(),
-                was_free: false,
-            }),
+            SubscribeTo::Release(name) => Box::new(self.subscribe_release(name)),
             #[cfg(feature = "queue")]
             SubscribeTo::Jobs(channel) => Box::new(self.0.subscriptions.subscribe(channel.to_owned())),
         }
@@ -363,37 +350,5 @@ impl Backend for RedisBackend {
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         Some(self.0.data_loss_epoch.subscribe())
-    }
-}
-
-/// Subscribes to a lock's release without joining the wait queue. `ready` appends a mark to the
-/// lock's value. The mark makes the holder run the release script, which publishes the release.
-struct WatchedRelease {
-    backend: RedisBackend,
-    channel: ChannelSubscription,
-    name: String,
-    /// True if the lock was free when `ready` tried to mark it, so `notified` must return at once.
-    was_free: bool,
-}
-
-impl Subscription for WatchedRelease {
-    fn ready(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            self.channel.ready().await;
-            match self.backend.watch(&self.name).await {
-                Ok(is_held) => self.was_free = !is_held,
-                Err(failure) => tracing::debug!(
-                    reason = failure.reason,
-                    "could not request a release notification from Redis; the waiter may notice the lock's release late"
-                ),
-            }
-        })
-    }
-
-    fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        if std::mem::take(&mut self.was_free) {
-            return Box::pin(std::future::ready(Notification::Changed));
-        }
-        self.channel.notified()
     }
 }

@@ -115,7 +115,7 @@ impl RedisBackend {
         RELEASE
             .keys(4 + usize::from(last_key.is_some()))
             .arg((self.lock_keys(name), names.fences(name), last_key))
-            .arg((value, remaining_ms(after), names.free_channel(name)))
+            .arg((value, remaining_ms(after)))
     }
 }
 

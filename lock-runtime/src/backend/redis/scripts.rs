@@ -12,19 +12,19 @@ macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(concat!($(include_str!(concat!("lua/", $file))),+))
     };
-    (with_wait_queues, $entry:literal) => {
-        script!("lib/fences.lua", "lib/mark.lua", "lib/holders.lua", "lib/wait_queues.lua", $entry)
+    (with_wait_queues, $($entry:literal),+) => {
+        script!("lib/fences.lua", "lib/mark.lua", "lib/holders.lua", "lib/wait_queues.lua", $($entry),+)
     };
 }
 
 pub(super) static ACQUIRE: LuaScript = script!(with_wait_queues, "acquire.lua");
+pub(super) static ACQUIRE_FOR_JOB: LuaScript = script!(with_wait_queues, "lib/when_full.lua", "acquire.lua");
 pub(super) static RELEASE: LuaScript = script!(with_wait_queues, "release.lua");
 // For users without permission for the wait queue, and for use during slot migration.
 pub(super) static ACQUIRE_WITHOUT_QUEUE: LuaScript =
     script!("lib/fences.lua", "lib/mark.lua", "acquire_without_queue.lua");
 pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/mark.lua", "release_without_queue.lua");
 pub(super) static NEXT_FENCE: LuaScript = script!("lib/fences.lua", "next_fence.lua");
-pub(super) static WATCH: LuaScript = script!("lib/mark.lua", "mark_for_notification.lua");
 pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
 pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
 // For multi-key claims, locks with several holders, and the server check.

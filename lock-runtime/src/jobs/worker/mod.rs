@@ -1,14 +1,18 @@
 //! The worker: runs jobs, each under its lock, until it is stopped.
 
-pub(super) mod execute;
-mod lock_watches;
+mod execute;
 mod poll;
+mod slots;
+mod turn;
 
 use std::any::Any;
 use std::fmt;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
+use self::execute::WorkerContext;
+use self::poll::Settings;
 use super::client::JobClient;
 use super::registry::Functions;
 use super::telemetry;
@@ -16,6 +20,7 @@ use super::worker_state::WorkerState;
 use crate::error::LockError;
 use crate::manager::LockManager;
 use crate::options::MAX_DURATION;
+use crate::sync::Mutex;
 
 const DEFAULT_CONCURRENCY: usize = 16;
 const DEFAULT_JOB_LEASE: Duration = Duration::from_secs(30);
@@ -38,9 +43,9 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// an attempt; see [`JobState::Unsupported`](crate::jobs::JobState::Unsupported). If a value for a
 /// `#[state]` parameter is missing, the worker logs a warning when it starts.
 ///
-/// A worker watches up to 1,000 locks that jobs are waiting for, and starts each of these jobs as
-/// soon as its lock is released. If jobs wait for more locks than that, the remaining jobs start
-/// when their next attempt is scheduled.
+/// Up to 1,000 jobs of a worker wait for their locks as calls with `"retry"` do. If there are more,
+/// they take turns. Such a job, or one whose lock is released without a notification, may start up
+/// to 15 s late.
 ///
 /// ```
 /// # use lock_runtime::{LockError, LockManager};
@@ -52,9 +57,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Worker {
     manager: LockManager,
     state: WorkerState,
-    concurrency: usize,
-    lease: Duration,
-    grace: Duration,
+    settings: Settings,
 }
 
 impl LockManager {
@@ -70,9 +73,12 @@ impl LockManager {
         Worker {
             manager: self.clone(),
             state: WorkerState::default(),
-            concurrency: DEFAULT_CONCURRENCY,
-            lease: DEFAULT_JOB_LEASE,
-            grace: DEFAULT_GRACE,
+            settings: Settings {
+                concurrency: DEFAULT_CONCURRENCY,
+                lease: DEFAULT_JOB_LEASE,
+                grace: DEFAULT_GRACE,
+                poll_interval: None,
+            },
         }
     }
 }
@@ -98,9 +104,8 @@ impl Worker {
 
     /// Sets the maximum number of bodies that run at the same time. The default is 16.
     ///
-    /// The worker starts the next job as soon as a body has succeeded. But the queue counts the
-    /// successful job as running until its lock is released and its result is stored. So the queue
-    /// can report up to twice this many running jobs.
+    /// Jobs that wait for their locks do not count. The queue lists a job as running until its
+    /// result is stored, so it can report more running jobs than this.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
@@ -109,7 +114,7 @@ impl Worker {
     /// # }
     /// ```
     pub fn concurrency(mut self, jobs: usize) -> Self {
-        self.concurrency = jobs;
+        self.settings.concurrency = jobs;
         self
     }
 
@@ -127,7 +132,7 @@ impl Worker {
     /// # }
     /// ```
     pub fn job_ttl(mut self, lease: Duration) -> Self {
-        self.lease = lease;
+        self.settings.lease = lease;
         self
     }
 
@@ -145,7 +150,27 @@ impl Worker {
     /// # }
     /// ```
     pub fn grace(mut self, grace: Duration) -> Self {
-        self.grace = grace;
+        self.settings.grace = grace;
+        self
+    }
+
+    /// Sets how often an idle worker looks for jobs that nothing has announced. Announced jobs
+    /// start at once, whatever this is. It must be above zero. The default is 10 s, and 500 ms on
+    /// PostgreSQL.
+    ///
+    /// PostgreSQL announces no job that is enqueued in your transaction, and none at all through a
+    /// pooler without a `notifications_url`. A long interval also slows down the queue's metrics.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().poll_interval(Duration::from_secs(60)).run_until(stopped).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn poll_interval(mut self, interval: Duration) -> Self {
+        self.settings.poll_interval = Some(interval);
         self
     }
 
@@ -203,13 +228,19 @@ impl Worker {
 
     async fn run<F: Future>(self, stop: F) -> Result<(), LockError> {
         let invalid = |reason: String| Err(LockError::InvalidWorker { reason });
-        if self.concurrency == 0 {
+        if self.settings.concurrency == 0 {
             return invalid("`concurrency` is 0, so no job would ever run; set it to at least 1".to_owned());
         }
-        if self.lease < MIN_JOB_LEASE || self.lease > MAX_DURATION {
+        if self.settings.lease < MIN_JOB_LEASE || self.settings.lease > MAX_DURATION {
             return invalid(format!(
                 "`job_ttl` is {:?}, but must be between {MIN_JOB_LEASE:?} and 100 years",
-                self.lease
+                self.settings.lease
+            ));
+        }
+        let poll_interval = self.settings.poll_interval;
+        if let Some(interval) = poll_interval.filter(|interval| interval.is_zero() || *interval > MAX_DURATION) {
+            return invalid(format!(
+                "`poll_interval` is {interval:?}, but must be above zero and at most 100 years"
             ));
         }
         if self.manager.0.context.shutdown_started.is_cancelled() {
@@ -220,10 +251,16 @@ impl Worker {
             .missing_states(&self.state)
             .for_each(|missing| telemetry::state_missing(&missing));
         let client = JobClient::new(&self.manager, None)?;
-        let counts = report_counts(self.manager.clone());
+        let counts = report_counts(self.manager.clone(), poll_interval.unwrap_or_default());
+        let context = Arc::new(WorkerContext {
+            manager: self.manager,
+            functions,
+            state: self.state,
+            reported_functions: Mutex::default(),
+        });
         tokio::select! {
             biased;
-            () = poll::run_until(self, functions, client, stop) => {}
+            () = poll::run_until(self.settings, context, client, stop) => {}
             () = counts => {}
         }
         Ok(())
@@ -232,7 +269,7 @@ impl Worker {
 
 /// Reports the queue metrics while the worker runs. Never returns.
 #[cfg(feature = "metrics")]
-async fn report_counts(manager: LockManager) {
+async fn report_counts(manager: LockManager, min_interval: Duration) {
     struct Counted;
     impl Drop for Counted {
         fn drop(&mut self) {
@@ -240,7 +277,7 @@ async fn report_counts(manager: LockManager) {
         }
     }
     let _counted = Counted;
-    let mut interval = tokio::time::interval(COUNT_INTERVAL);
+    let mut interval = tokio::time::interval(COUNT_INTERVAL.max(min_interval));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
@@ -260,7 +297,7 @@ async fn report_counts(manager: LockManager) {
 }
 
 #[cfg(not(feature = "metrics"))]
-fn report_counts(_manager: LockManager) -> std::future::Pending<()> {
+fn report_counts(_manager: LockManager, _min_interval: Duration) -> std::future::Pending<()> {
     std::future::pending()
 }
 
@@ -268,7 +305,7 @@ impl fmt::Debug for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Worker")
             .field("manager", &self.manager)
-            .field("concurrency", &self.concurrency)
+            .field("concurrency", &self.settings.concurrency)
             .finish_non_exhaustive()
     }
 }

@@ -10,68 +10,59 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::super::client::{CALLER_TIMEOUT, JobClient};
 use super::super::job_lease::{JobLease, JobLeases};
-use super::super::registry::Functions;
 use super::super::telemetry;
-use super::Worker;
 use super::execute::{WorkerContext, run_job};
-use super::lock_watches::{LockWatches, MAX_WATCHED_LOCKS};
-use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_UNSUPPORTED_TIME, UnsupportedJob};
+use super::slots::{Reserved, Slots};
+use super::turn::Turn;
+use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, UnsupportedJob};
 use crate::backend::{BackendResult, BoxFuture, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
-use crate::sync::Mutex;
 
 /// The maximum number of jobs that one poll leases. It is small, because the server cannot run
 /// other requests during a poll. The Redis backend enforces the same limit.
 const JOBS_PER_POLL: usize = 100;
-/// The maximum number of concurrent polls. A worker sends more than one only while it has a backlog
-/// of due jobs.
+/// The maximum number of concurrent polls.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
-/// After a notification, a worker fetches up to this many of the newest jobs that wait for a lock.
-/// It watches their locks, so that it can start a job as soon as its lock is released. A periodic
-/// fetch finds the older jobs.
-const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
-/// The worker polls at least this often, because a notification may be lost.
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// A worker without a free slot polls this often, only to tell the backend that it is alive.
+const FULL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum delay after a poll that leased no job. Without it, a burst of notifications about
 /// jobs that are not due yet would cause a burst of polls.
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The timeout for each step of stopping a worker: aborting bodies, and storing results.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, client: JobClient, stop: F) {
+/// The settings of a `Worker`.
+pub(super) struct Settings {
+    pub(super) concurrency: usize,
+    pub(super) lease: Duration,
+    pub(super) grace: Duration,
+    pub(super) poll_interval: Option<Duration>,
+}
+
+pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<WorkerContext>, client: JobClient, stop: F) {
     let manager = Arc::clone(&client.context);
     let mut subscription = manager.backend.subscribe(SubscribeTo::Jobs(client.store.channel()));
-    let (leases, _heartbeat) = JobLeases::new(client.clone(), worker.lease);
-    let stopped = CancellationToken::new();
-    let end_watches = stopped.clone().drop_guard();
-    let context = Arc::new(WorkerContext {
-        manager: worker.manager,
-        functions,
-        state: worker.state,
-        watches: LockWatches::new(client, stopped),
-        reported_functions: Mutex::default(),
-        suspect: tokio::sync::Mutex::default(),
-    });
+    let (leases, _heartbeat) = JobLeases::new(client, settings.lease);
+    let slots = Arc::new(Slots::new(settings.concurrency));
     // `running` is declared after the values that its tasks use, so that the tasks are dropped
     // first.
     let mut running = JoinSet::new();
     let mut stop = pin!(stop);
-    let mut poller = Poller::new(&leases, &context, worker.concurrency);
+    let mut poller = Poller::new(&leases, &context, &slots, &settings);
     // Wait for the subscription before the first poll. Otherwise the worker could miss the
     // notification for a job that is enqueued right after that poll.
     if timeout(Duration::from_millis(500), subscription.ready()).await.is_err() {
         tracing::debug!("the worker is not subscribed to new jobs yet, so it polls at intervals");
     }
     loop {
-        let room = poller.room(running.len());
+        let room = slots.available();
         let next_poll = poller.next_poll(room);
         // All branches are cancel safe. The request for new jobs comes last, so that one request
         // refills the slots of all finished jobs.
@@ -79,35 +70,31 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
             biased;
             _ = stop.as_mut() => break,
             () = manager.shutdown_started.cancelled() => break,
-            Some(PollReply { reply, leased }) = poller.next_reply() => {
-                for (lease, job) in leased {
-                    running.spawn(boxed(run_job(Arc::clone(&context), lease, job)));
-                }
-                for upcoming in reply.upcoming {
-                    context.watches.watch(upcoming.id, &upcoming.group, Duration::ZERO);
+            Some(turns) = poller.next_reply() => {
+                for turn in turns {
+                    running.spawn(boxed(run_job(Arc::clone(&context), Arc::new(turn))));
                 }
             }
             Some(ended) = running.join_next() => {
                 telemetry::run_ended(&ended);
-                // If another job was queued for the same lock, it can probably run now.
-                poller.poll_soon(LookAhead::Nothing);
+                // The last poll may have overtaken the job's result, and missed the key's next job.
+                poller.poll_soon();
             }
-            () = leases.slot_freed() => {}
-            _ = subscription.notified(), if room > 0 => poller.poll_soon(LookAhead::Latest(NEWEST_WATCHED)),
-            () = until(next_poll) => poller.poll(poller.room(running.len()).min(JOBS_PER_POLL)),
+            () = slots.freed() => poller.poll_now(),
+            _ = subscription.notified(), if room > 0 => poller.poll_soon(),
+            () = until(next_poll) => poller.poll(),
         }
     }
     leases.stop();
     // Wait for the polls in flight, and discard their replies. A reply may contain newly leased
     // jobs, and dropping it puts those jobs back in the queue.
     while poller.next_reply().await.is_some() {}
-    drop(end_watches);
     let grace = async {
         while let Some(ended) = running.join_next().await {
             telemetry::run_ended(&ended);
         }
     };
-    if timeout(worker.grace, grace).await.is_err() {
+    if timeout(settings.grace, grace).await.is_err() {
         tracing::warn!(
             jobs = running.len(),
             "the worker's shutdown grace period has expired; jobs that are still running are cancelled and may run \
@@ -134,7 +121,9 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-#[derive(Default)]
+/// A request, and a slot for each job that it asks for.
+type Poll = (LeaseJobsRequest, Vec<Reserved>);
+
 struct PollReply {
     reply: LeasedJobs,
     /// The jobs that were taken out of `reply`, each with its job lease.
@@ -145,23 +134,17 @@ struct PollReply {
 struct Poller<'a> {
     leases: &'a Arc<JobLeases>,
     context: &'a WorkerContext,
+    slots: &'a Arc<Slots>,
     worker_id: Uuid,
     concurrency: usize,
-    in_flight: FuturesUnordered<BoxFuture<'a, (LeaseJobsRequest, BackendResult<PollReply>)>>,
-    /// The total number of jobs that `in_flight` and `unanswered` ask for. The worker reserves a
-    /// slot for each job.
-    requested: usize,
+    interval: Duration,
+    in_flight: FuturesUnordered<BoxFuture<'a, (Poll, BackendResult<PollReply>)>>,
     next: Instant,
     /// When to poll if the worker has no room for more jobs. That poll asks for no jobs, and only
     /// tells the backend that the worker is alive.
     next_without_room: Instant,
     /// The earliest time at which a notification may trigger a poll.
     not_before: Instant,
-    /// Selects the upcoming (not yet due) jobs that the next poll lists.
-    look_ahead: LookAhead,
-    /// When to next list all jobs that wait for a lock. This repeats because notifications can be
-    /// lost.
-    next_survey: Instant,
     /// The position of the last job that this worker has checked in the backend's list of
     /// unsupported jobs.
     last_checked: u64,
@@ -170,7 +153,7 @@ struct Poller<'a> {
     supported: VecDeque<(u64, Uuid)>,
     /// The requests that failed. Each is retried unchanged, so that the reply includes any jobs
     /// that the backend had already leased for the failed request.
-    unanswered: VecDeque<LeaseJobsRequest>,
+    unanswered: VecDeque<Poll>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
     /// `Some` while polls fail. As long as the guard exists, the manager does not log that the
     /// backend is available again, even if other requests succeed.
@@ -178,36 +161,27 @@ struct Poller<'a> {
 }
 
 impl<'a> Poller<'a> {
-    fn new(leases: &'a Arc<JobLeases>, context: &'a WorkerContext, concurrency: usize) -> Self {
+    fn new(leases: &'a Arc<JobLeases>, context: &'a WorkerContext, slots: &'a Arc<Slots>, settings: &Settings) -> Self {
         let now = Instant::now();
         Self {
             leases,
             context,
             worker_id: Uuid::new_v4(),
-            concurrency,
+            slots,
+            concurrency: settings.concurrency,
+            interval: settings
+                .poll_interval
+                .unwrap_or_else(|| leases.client.store.poll_interval()),
             in_flight: FuturesUnordered::new(),
-            requested: 0,
             next: now,
             next_without_room: now,
             not_before: now,
-            look_ahead: LookAhead::Nothing,
-            next_survey: now,
             last_checked: 0,
             supported: VecDeque::new(),
             unanswered: VecDeque::new(),
             retry_delays: Box::new(doubling_delays()),
             outage: None,
         }
-    }
-
-    /// Returns how many more jobs the worker can lease while `runs` jobs are running.
-    fn room(&self, runs: usize) -> usize {
-        // `finishing` counts the jobs whose body has succeeded and that are only storing their
-        // result. They take up no room, so they are subtracted from `runs`. Subtract at most
-        // `concurrency` of them, because they would otherwise pile up when storing is slow.
-        let finishing = self.leases.finishing().min(self.concurrency);
-        self.concurrency
-            .saturating_sub(runs.saturating_sub(finishing) + self.requested)
     }
 
     /// Returns the time of the next poll, or `None` if a poll is in flight and no further one may
@@ -221,31 +195,32 @@ impl<'a> Poller<'a> {
                 self.next_without_room
             });
         }
-        let may_overlap = self.leases.has_backlog()
-            && self.unanswered.is_empty()
+        let may_overlap = self.outage.is_none()
             && self.supported.is_empty()
             && self.in_flight.len() < MAX_POLLS_IN_FLIGHT
             && room >= self.concurrency.div_ceil(MAX_POLLS_IN_FLIGHT).min(JOBS_PER_POLL);
-        may_overlap.then_some(self.not_before)
+        may_overlap.then_some(self.next)
     }
 
-    fn poll_soon(&mut self, ahead: LookAhead) {
+    fn poll_soon(&mut self) {
         self.next = self.next.min(self.not_before.max(Instant::now()));
-        if self.look_ahead == LookAhead::Nothing {
-            self.look_ahead = ahead;
+    }
+
+    /// Polls without the debounce, but keeps the backoff of an outage.
+    fn poll_now(&mut self) {
+        if self.outage.is_none() {
+            self.next = Instant::now();
         }
     }
 
-    fn poll(&mut self, wanted: usize) {
+    fn poll(&mut self) {
         let (leases, is_repeated) = (self.leases, !self.unanswered.is_empty());
-        let request = self.unanswered.pop_front().unwrap_or_else(|| {
-            let request = self.request(wanted);
-            self.requested += wanted;
-            self.look_ahead = LookAhead::Nothing;
-            request
+        let (request, reserved) = self.unanswered.pop_front().unwrap_or_else(|| {
+            let reserved = self.slots.reserve(JOBS_PER_POLL);
+            (self.request(reserved.len()), reserved)
         });
-        self.next = Instant::now() + MAX_POLL_INTERVAL;
-        self.next_without_room = self.next;
+        self.next = Instant::now() + self.interval;
+        self.next_without_room = Instant::now() + FULL_POLL_INTERVAL;
         self.in_flight.push(Box::pin(async move {
             if is_repeated {
                 // The leases of this worker's running jobs may have run out while requests were
@@ -254,49 +229,43 @@ impl<'a> Poller<'a> {
                 leases.extend_all().await;
             }
             let reply = lease_jobs(leases, request.clone()).await;
-            (request, reply)
+            ((request, reserved), reply)
         }));
     }
 
     /// Waits for the next poll reply. Returns `None` if no poll is in flight. Cancel safe.
-    async fn next_reply(&mut self) -> Option<PollReply> {
+    async fn next_reply(&mut self) -> Option<Vec<Turn>> {
         Some(match self.in_flight.next().await? {
-            (request, Ok(polled)) => {
+            ((request, reserved), Ok(polled)) => {
                 self.record_reply(&request, &polled);
-                polled
+                let turn = |((lease, job), reserved)| {
+                    let slot = self.slots.assign(reserved, &job);
+                    Turn::new(job, lease, self.context.manager.clone(), Arc::clone(self.slots), slot)
+                };
+                polled.leased.into_iter().zip(reserved).map(turn).collect()
             }
-            (request, Err(failure)) => {
+            (poll, Err(failure)) => {
                 let context = &self.leases.client.context;
                 self.outage
                     .get_or_insert_with(|| FailureGuard::new(context, FailingOperation::Poll));
                 self.leases.client.record_failure(&failure);
-                self.leases.set_backlog(false);
                 // If several polls fail together, advance the backoff only once.
                 if self.not_before <= Instant::now() {
-                    self.not_before = Instant::now() + self.retry_delays.next().unwrap_or(MAX_POLL_INTERVAL);
+                    self.not_before = Instant::now() + self.retry_delays.next().unwrap_or(self.interval);
                 }
                 self.next = self.not_before;
-                self.unanswered.push_back(request);
-                PollReply::default()
+                self.unanswered.push_back(poll);
+                Vec::new()
             }
         })
     }
 
     fn record_reply(&mut self, request: &LeaseJobsRequest, PollReply { reply, leased }: &PollReply) {
         let now = Instant::now();
-        self.requested -= request.tokens.len();
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client.record_reply();
-        // The server omits the upcoming jobs from a full reply. In that case, the next poll must
-        // ask for them again.
         let is_full = leased.len() == request.tokens.len();
-        match request.upcoming {
-            LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
-            LookAhead::Latest(_) if is_full => self.look_ahead = request.upcoming,
-            _ => {}
-        }
-        self.leases.set_backlog(is_full && reply.next == Some(Duration::ZERO));
         self.not_before = if leased.is_empty() { now + POLL_DEBOUNCE } else { now };
         self.supported.retain(|(_, id)| !request.supported.contains(id));
         self.check_unsupported(&reply.unsupported);
@@ -305,11 +274,11 @@ impl<'a> Poller<'a> {
         let delay = if may_be_more {
             Duration::ZERO
         } else {
-            reply.next.unwrap_or(MAX_POLL_INTERVAL)
+            reply.next.unwrap_or(self.interval)
         };
         // Schedule the next poll after `delay`, but keep `self.next` if that is sooner: `poll_soon`
         // may have asked for an earlier poll while this request was in flight.
-        self.next = self.next.max(self.not_before).min(now + delay.min(MAX_POLL_INTERVAL));
+        self.next = self.next.min(now + delay.min(self.interval));
         telemetry::dead_lettered(&reply.dead);
         if let Some(dead_letters) = reply.lost_to_eviction {
             telemetry::evicted(dead_letters);
@@ -331,11 +300,6 @@ impl<'a> Poller<'a> {
             tokens: (0..wanted).map(|_| Uuid::new_v4()).collect(),
             lease: self.leases.lease,
             worker: self.leases.client.context.owner.to_string(),
-            upcoming: if Instant::now() >= self.next_survey {
-                LookAhead::Soonest(MAX_WATCHED_LOCKS)
-            } else {
-                self.look_ahead
-            },
             worker_id: self.worker_id,
             last_checked,
             check_limit,
@@ -361,13 +325,16 @@ impl<'a> Poller<'a> {
 /// Leases jobs. Cancel safe: if this future is dropped, a background task still receives the reply
 /// and returns the jobs to the queue.
 async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> BackendResult<PollReply> {
-    let owner = Arc::clone(leases);
+    let (owner, sent) = (Arc::clone(leases), leases.client.background.clock.now());
     let reply = leases.client.request_with(
         CALLER_TIMEOUT,
         move |store, timeout| store.lease(&request, timeout),
         move |mut reply: LeasedJobs| {
             let jobs = std::mem::take(&mut reply.leased);
-            let leased = jobs.into_iter().map(|job| (JobLease::new(&owner, &job), job)).collect();
+            let leased = jobs
+                .into_iter()
+                .map(|job| (JobLease::new(&owner, &job, sent), job))
+                .collect();
             PollReply { reply, leased }
         },
     );

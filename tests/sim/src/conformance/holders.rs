@@ -93,11 +93,11 @@ fn release(claim: &str) -> Step {
 
 /// A release that keeps the claim among the holders for another `remaining` ms.
 fn release_after(claim: &str, remaining: &str) -> Step {
-    eval("release", &KEYS, &[claim, remaining, "free"])
+    eval("release", &KEYS, &[claim, remaining])
 }
 
 fn release_exclusive(token: &str) -> Step {
-    eval("release", &KEYS, &[&exclusive(token), "0", "free"])
+    eval("release", &KEYS, &[&exclusive(token), "0"])
 }
 
 fn renew(claims: &[&str], ttls: &[&str]) -> Step {
@@ -290,7 +290,7 @@ pub(super) fn cases() -> Vec<Case> {
                 Messages,
                 positions(),
                 send("GET lock:b"),
-                eval("release", &KEYS, &["you", "0", "free"]),
+                eval("release", &KEYS, &["you", "0"]),
                 Messages,
                 send("GET lock:a"),
                 acquire_exclusive("x"),

@@ -23,7 +23,7 @@ fn enter(score: &str, entry: &str) -> Step {
 }
 
 fn release(claim: &str) -> Step {
-    eval("release", &KEYS, &[claim, "0", "free"])
+    eval("release", &KEYS, &[claim, "0"])
 }
 
 /// A lock value in this library's format.
@@ -34,7 +34,7 @@ fn hold() -> Step {
 }
 
 pub(super) fn cases() -> Vec<Case> {
-    let with_gaps = |claim| eval("release", &[&KEYS[..], &["gap"]].concat(), &[claim, "0", "free"]);
+    let with_gaps = |claim| eval("release", &[&KEYS[..], &["gap"]].concat(), &[claim, "0"]);
     vec![
         Case::new(
             "the wait queue expires with its last entry",
@@ -140,7 +140,6 @@ pub(super) fn cases() -> Vec<Case> {
                     &[
                         "me",
                         "0",
-                        "free",
                         "successor",
                         "b",
                         "0",
@@ -199,7 +198,7 @@ pub(super) fn cases() -> Vec<Case> {
                 send("SET waiters x"),
                 acquire("me"),
                 acquire("a"),
-                eval("release", &KEYS, &["me", "3000", "free"]),
+                eval("release", &KEYS, &["me", "3000"]),
                 send("PTTL lock:a"),
                 release("a"),
                 release("me"),

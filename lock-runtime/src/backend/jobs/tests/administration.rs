@@ -104,7 +104,7 @@ pub(in crate::backend) async fn retried_dead_letter_gets_all_attempts_back(fixtu
     assert_eq!((record.cause, record.error, record.worker), (None, None, None));
     assert_eq!(record.stored, stored);
     let job = fixture.lease_one().await;
-    assert_eq!((job.id, job.attempts_made, job.early), (id, 0, Duration::ZERO));
+    assert_eq!((job.id, job.attempts_made), (id, 0));
     assert_eq!(job.payload, "a job for a");
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
 }

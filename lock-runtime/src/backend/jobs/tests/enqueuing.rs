@@ -11,14 +11,14 @@ pub(in crate::backend) async fn leased_job_equals_enqueued_job(fixture: StoreFix
         ..call("")
     };
     fixture.store(&new).await;
+    tokio::time::sleep(Duration::from_millis(10)).await;
     let job = fixture.lease_soon().await;
     assert_eq!(job.id, new.id);
     assert_eq!(job.group, new.group);
     assert_eq!(job.payload, new.payload);
     assert_eq!(job.delay, new.delay);
     assert_eq!((job.attempts_made, job.max_attempts), (0, 3));
-    assert_eq!(job.early, Duration::ZERO);
-    assert!(job.age >= new.delay && job.age < LONG, "{:?}", job.age);
+    assert!(!job.age.is_zero() && job.age < LONG, "{:?}", job.age);
 }
 
 pub(in crate::backend) async fn repeated_enqueue_stores_job_once(fixture: StoreFixture) {

@@ -30,30 +30,14 @@ pub(in crate::backend) async fn repeated_request_leases_same_jobs(fixture: Store
     // The resent request leases the new job with its unused third token.
     assert_eq!(second.len(), 3);
     for (first, second) in first.iter().zip(&second) {
-        assert_eq!(
-            (first.id, first.token, first.early),
-            (second.id, second.token, second.early)
-        );
+        assert_eq!((first.id, first.token), (second.id, second.token));
     }
     assert_eq!(fixture.counts().await, [0, 0, 3, 0]);
-}
-
-pub(in crate::backend) async fn job_is_not_leased_before_it_is_due(fixture: StoreFixture) {
-    let delay = Duration::from_millis(200);
-    let id = fixture.stored(NewJob { delay, ..call("a") }).await;
-    let leases = fixture.lease(&request(1, LONG)).await;
-    assert_eq!(leases.leased, []);
-    let next = leases.next.unwrap();
-    assert!(next <= delay && next > Duration::ZERO, "{next:?}");
-    let job = fixture.lease_soon().await;
-    assert_eq!((job.id, job.early), (id, Duration::ZERO));
-    assert!(job.age >= delay);
 }
 
 pub(in crate::backend) async fn first_lease_expiry_does_not_count_as_attempt(fixture: StoreFixture) {
     let delay = Duration::from_millis(10);
     let id = fixture.stored(NewJob { delay, ..call("a") }).await;
-    soon("it is due", async || (fixture.counts().await[0] == 1).then_some(())).await;
     assert!(!fixture.abandon(id).await.is_suspect);
     let before = fixture.count().await.now;
     let leases = fixture.lease(&request(1, LONG)).await;
@@ -86,7 +70,6 @@ pub(in crate::backend) async fn lease_expiring_before_start_uses_no_attempt(fixt
     assert_eq!(fixture.lease(&request(1, SHORT)).await.dead, [id]);
     let postponed = JobResult::Postponed {
         delay: LONG,
-        for_lock: true,
         error: Some("late".to_owned()),
     };
     assert_eq!(fixture.record(id).await.attempts_made, 1);
@@ -168,19 +151,9 @@ pub(in crate::backend) async fn next_poll_is_at_lease_expiry_or_due_time(fixture
         "{lease:?}"
     );
     let delay = Duration::from_secs(50);
-    fixture.stored(NewJob { delay, ..call("b") }).await;
+    fixture.delayed_by("b", delay).await;
     let due = next().await.unwrap();
     assert!(due <= delay && due > Duration::from_secs(30), "{due:?}");
-}
-
-pub(in crate::backend) async fn job_with_expired_lease_cannot_be_made_due(fixture: StoreFixture) {
-    let delay = Duration::from_secs(10);
-    let id = fixture.stored(NewJob { delay, ..call("a") }).await;
-    fixture.make_due(id).await;
-    fixture.abandon(id).await;
-    assert_eq!(fixture.lease(&request(1, LONG)).await.upcoming, []);
-    fixture.make_due(id).await;
-    assert_eq!(fixture.lease_due(1).await, []);
 }
 
 pub(in crate::backend) async fn many_expired_leases_are_all_leased_again(fixture: StoreFixture) {

@@ -13,7 +13,7 @@ pub(in crate::backend) async fn job_is_found_in_every_state(fixture: StoreFixtur
         group: "b:\u{0}ä".to_owned(),
         payload: "a job for b:\u{0}ä".to_owned(),
         stored: record.stored,
-        at: record.stored + u64::try_from(LONG.as_millis()).unwrap(),
+        at: record.at,
         attempts_made: 0,
         max_attempts: 5,
         worker: None,
@@ -21,6 +21,7 @@ pub(in crate::backend) async fn job_is_found_in_every_state(fixture: StoreFixtur
         error: None,
     };
     assert_eq!(record, expected);
+    assert!(Duration::from_millis(record.at - record.stored) >= LONG);
 
     let id = fixture.due("a").await;
     let due = fixture.record(id).await;
@@ -59,9 +60,9 @@ pub(in crate::backend) async fn jobs_are_counted_by_state(fixture: StoreFixture)
         fixture.due(&group.to_string()).await;
     }
     assert_eq!(fixture.lease_due(4).await.len(), 4);
-    for _ in 0..2 {
+    for group in ["c", "d"] {
         fixture.due("a").await;
-        fixture.delayed("b").await;
+        fixture.delayed(group).await;
     }
     fixture.delayed("b").await;
     assert_eq!(fixture.counts().await, [2, 3, 4, 10]);
@@ -84,9 +85,9 @@ pub(in crate::backend) async fn counts_include_age_of_oldest_due_job(fixture: St
 pub(in crate::backend) async fn waiting_jobs_are_listed_by_due_time(fixture: StoreFixture) {
     let delayed = async |group: &str, seconds: u64| {
         let delay = Duration::from_secs(seconds);
-        fixture.stored(NewJob { delay, ..call(group) }).await
+        fixture.delayed_by(group, delay).await
     };
-    let (last, first) = (delayed("a", 300).await, delayed("a", 100).await);
+    let (last, first) = (delayed("a", 300).await, delayed("d", 100).await);
     let middle = delayed("b", 200).await;
     let mut due = Vec::new();
     for group in ["c", "a", "b"] {

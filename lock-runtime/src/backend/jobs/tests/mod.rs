@@ -7,9 +7,9 @@ pub(in crate::backend) mod administration;
 pub(in crate::backend) mod enqueuing;
 pub(in crate::backend) mod leasing;
 pub(in crate::backend) mod listing;
-pub(in crate::backend) mod making_due;
 pub(in crate::backend) mod notifications;
 pub(in crate::backend) mod order;
+pub(in crate::backend) mod parking;
 pub(in crate::backend) mod results;
 pub(in crate::backend) mod unsupported;
 
@@ -23,7 +23,7 @@ use uuid::Uuid;
 use crate::backend::Backend;
 use crate::backend::jobs::{
     EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest, LeasedJob,
-    LeasedJobs, LookAhead, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply, Settlement,
+    LeasedJobs, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply, Settlement,
 };
 
 /// The timeout of each operation, and of each condition that a test waits for.
@@ -67,13 +67,21 @@ impl StoreFixture {
         self.stored(call(group)).await
     }
 
-    /// Enqueues a job that is due after a long delay, or when its lock is released.
+    /// Enqueues a job in an empty group, and postpones it beyond the end of the test.
     async fn delayed(&self, group: &str) -> Uuid {
-        self.stored(NewJob {
-            delay: LONG,
-            ..call(group)
-        })
-        .await
+        self.delayed_by(group, LONG).await
+    }
+
+    async fn delayed_by(&self, group: &str, delay: Duration) -> Uuid {
+        let id = self.due(group).await;
+        let leased = self.lease_due(100).await;
+        assert!(leased_ids(&leased).contains(&id), "the group must be empty");
+        for job in leased {
+            let postponed = JobResult::Postponed { delay, error: None };
+            self.settle(&job, if job.id == id { postponed } else { JobResult::HandedBack })
+                .await;
+        }
+        id
     }
 
     async fn stored(&self, call: NewJob) -> Uuid {
@@ -174,8 +182,8 @@ impl StoreFixture {
         self.store.start(job.id, job.token, lease, TIMEOUT).await.unwrap()
     }
 
-    async fn make_due(&self, id: Uuid) {
-        self.store.make_due(id, TIMEOUT).await.unwrap();
+    async fn park(&self, job: &LeasedJob, lease: Duration) -> bool {
+        self.store.park(job.id, job.token, lease, TIMEOUT).await.unwrap()
     }
 
     async fn count(&self) -> JobCounts {
@@ -214,7 +222,6 @@ pub(in crate::backend) fn call(group: &str) -> NewJob {
         group: group.to_owned(),
         payload: format!("a job for {group}"),
         delay: Duration::ZERO,
-        is_due: false,
         digest: None,
         max_attempts: 5,
         limit: 1_000,
@@ -226,7 +233,6 @@ fn request(count: usize, lease: Duration) -> LeaseJobsRequest {
         tokens: (0..count).map(|_| Uuid::new_v4()).collect(),
         lease,
         worker: "worker-1".to_owned(),
-        upcoming: LookAhead::Soonest(10),
         worker_id: Uuid::new_v4(),
         last_checked: 0,
         check_limit: 100,
@@ -303,25 +309,23 @@ macro_rules! conformance {
                 next_job_is_leased_after_dead_letter
                 next_job_is_leased_after_cancellation
                 next_job_is_leased_after_last_attempt
-                next_job_is_leased_early_with_restarted_delay
                 cancelling_middle_job_does_not_start_next_job
                 group_keeps_order_under_random_operations;
             leasing: empty_store_leases_nothing
                 one_job_is_leased_per_token
                 repeated_request_leases_same_jobs
-                job_is_not_leased_before_it_is_due
                 first_lease_expiry_does_not_count_as_attempt
                 lease_expiring_before_start_uses_no_attempt
                 extended_lease_does_not_expire
                 ended_lease_is_not_extended
                 job_whose_leases_keep_expiring_becomes_dead_letter
                 next_poll_is_at_lease_expiry_or_due_time
-                job_with_expired_lease_cannot_be_made_due
                 many_expired_leases_are_all_leased_again;
             results: successful_job_is_removed
                 late_success_completes_requeued_job
                 late_success_completes_job_leased_by_another_worker
                 late_success_completes_dead_letter
+                late_success_is_refused_while_job_may_run_without_start
                 late_postponement_refunds_attempt
                 late_failure_or_hand_back_is_ignored
                 result_for_ended_job_is_ignored
@@ -337,15 +341,11 @@ macro_rules! conformance {
                 unsupported_job_expires_only_after_all_workers_checked_it
                 unsupported_job_is_cancelled
                 unsupported_jobs_count_toward_limit;
-            making_due: job_made_due_is_leased_early
-                job_handed_back_early_waits_for_due_time
-                only_job_waiting_for_lock_is_made_due
-                only_first_job_of_group_is_made_due
-                ended_running_or_unknown_job_is_not_made_due
-                upcoming_lists_next_jobs_waiting_for_locks
-                upcoming_is_empty_when_enough_jobs_are_due
-                upcoming_respects_limit
-                upcoming_lists_newest_jobs_on_request;
+            parking: parked_job_is_due_but_not_leased_again
+                late_park_does_not_let_started_job_be_cancelled
+                cancelled_parked_job_does_not_start
+                expiry_costs_parked_job_nothing
+                missed_slots_are_counted_until_another_result;
             administration: waiting_job_is_cancelled
                 running_job_is_not_cancelled
                 cancelling_dead_letter_deletes_it
@@ -370,7 +370,6 @@ macro_rules! conformance {
                 pages_add_up_to_full_list
                 page_past_end_is_empty;
             notifications: enqueue_notifies_workers
-                make_due_notifies_workers
                 result_notifies_workers_on_request
                 cancellation_notifies_workers_of_next_job
                 retry_notifies_workers

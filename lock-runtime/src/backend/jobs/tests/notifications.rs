@@ -35,16 +35,6 @@ pub(in crate::backend) async fn enqueue_notifies_workers(fixture: StoreFixture) 
     let subscription = fixture.subscribe_jobs().await;
     fixture.due("a").await;
     expect_message(subscription).await;
-    let subscription = fixture.subscribe_jobs().await;
-    fixture.delayed("b").await;
-    expect_message(subscription).await;
-}
-
-pub(in crate::backend) async fn make_due_notifies_workers(fixture: StoreFixture) {
-    let id = fixture.delayed("a").await;
-    let subscription = fixture.subscribe_jobs().await;
-    fixture.make_due(id).await;
-    expect_message(subscription).await;
 }
 
 pub(in crate::backend) async fn result_notifies_workers_on_request(fixture: StoreFixture) {
@@ -65,7 +55,7 @@ pub(in crate::backend) async fn result_notifies_workers_on_request(fixture: Stor
 
 pub(in crate::backend) async fn cancellation_notifies_workers_of_next_job(fixture: StoreFixture) {
     let first = fixture.delayed("a").await;
-    fixture.delayed("a").await;
+    fixture.due("a").await;
     let subscription = fixture.subscribe_jobs().await;
     assert_eq!(
         fixture.store.cancel(first, TIMEOUT).await.unwrap(),

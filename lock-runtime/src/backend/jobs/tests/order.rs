@@ -129,15 +129,13 @@ pub(in crate::backend) async fn similar_keys_form_separate_groups(fixture: Store
 /// Enqueues two jobs in one group and leases the first.
 async fn two(fixture: &StoreFixture) -> (LeasedJob, Uuid) {
     fixture.due("a").await;
-    let second = fixture.delayed("a").await;
+    let second = fixture.due("a").await;
     (fixture.lease_one().await, second)
 }
 
 async fn is_next(fixture: &StoreFixture, id: Uuid) {
     let job = fixture.lease_one().await;
     assert_eq!(job.id, id);
-    // The job is leased long before its due time, because the lock was just released.
-    assert!(job.early > LONG / 2, "{:?}", job.early);
 }
 
 pub(in crate::backend) async fn next_job_is_leased_after_success(fixture: StoreFixture) {
@@ -155,7 +153,7 @@ pub(in crate::backend) async fn next_job_is_leased_after_dead_letter(fixture: St
 
 pub(in crate::backend) async fn next_job_is_leased_after_cancellation(fixture: StoreFixture) {
     let first = fixture.delayed("a").await;
-    let second = fixture.delayed("a").await;
+    let second = fixture.due("a").await;
     assert_eq!(fixture.lease_due(1).await, []);
     assert_eq!(
         fixture.store.cancel(first, TIMEOUT).await.unwrap(),
@@ -172,30 +170,11 @@ pub(in crate::backend) async fn next_job_is_leased_after_last_attempt(fixture: S
             ..call("a")
         })
         .await;
-    let second = fixture.delayed("a").await;
+    let second = fixture.due("a").await;
     let job = fixture.lease_one().await;
     assert_eq!(job.id, first);
     assert_eq!(fixture.settle(&job, again(LONG)).await, SettleReply::Exhausted);
     is_next(&fixture, second).await;
-}
-
-pub(in crate::backend) async fn next_job_is_leased_early_with_restarted_delay(fixture: StoreFixture) {
-    fixture.due("a").await;
-    let delay = Duration::from_secs(1);
-    let second = fixture.stored(NewJob { delay, ..call("a") }).await;
-    let first = fixture.lease_one().await;
-    // The second job's scheduled time has passed.
-    fixture.after(delay + SHORT).await;
-    let settled = Instant::now();
-    fixture.settle(&first, JobResult::Done).await;
-    let job = fixture.lease_one().await;
-    assert_eq!(job.id, second);
-    // The second job's delay has restarted.
-    assert!(
-        job.early + settled.elapsed() + SHORT >= delay && job.early <= delay,
-        "{:?}",
-        job.early
-    );
 }
 
 pub(in crate::backend) async fn cancelling_middle_job_does_not_start_next_job(fixture: StoreFixture) {

@@ -51,6 +51,16 @@ pub(in crate::backend) async fn late_success_completes_dead_letter(fixture: Stor
     assert_eq!(fixture.counts().await, [0; 4]);
 }
 
+pub(in crate::backend) async fn late_success_is_refused_while_job_may_run_without_start(fixture: StoreFixture) {
+    let id = fixture.due("a").await;
+    let former = fixture.abandon_for_good(id).await;
+    assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
+    fixture.due("a").await;
+    assert!(!fixture.lease_one().await.is_suspect);
+    assert_eq!(fixture.settle(&former, JobResult::Done).await, SettleReply::NotLeased);
+    assert_eq!(fixture.lease_due(1).await, []);
+}
+
 pub(in crate::backend) async fn late_postponement_refunds_attempt(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, again(Duration::ZERO)).await;
@@ -62,7 +72,6 @@ pub(in crate::backend) async fn late_postponement_refunds_attempt(fixture: Store
     for _ in 0..2 {
         let postponed = JobResult::Postponed {
             delay: LONG,
-            for_lock: true,
             error: Some("the backend was away".to_owned()),
         };
         assert_eq!(fixture.settle(&former, postponed).await, SettleReply::NotLeased);
@@ -118,7 +127,7 @@ pub(in crate::backend) async fn next_attempt_waits_for_its_delay(fixture: StoreF
     assert_eq!((record.error.as_deref(), record.cause), (Some("not yet"), None));
     assert!(record.at >= before + 200, "{before} {}", record.at);
     let job = fixture.lease_soon().await;
-    assert_eq!((job.id, job.attempts_made, job.early), (id, 1, Duration::ZERO));
+    assert_eq!((job.id, job.attempts_made), (id, 1));
 }
 
 pub(in crate::backend) async fn job_is_dead_after_last_attempt(fixture: StoreFixture) {
@@ -151,14 +160,11 @@ pub(in crate::backend) async fn job_is_dead_after_last_attempt(fixture: StoreFix
 
 pub(in crate::backend) async fn returned_job_keeps_due_time_and_attempts(fixture: StoreFixture) {
     let due = fixture.due("a").await;
-    let delayed = fixture.delayed("b").await;
-    let planned = fixture.record(delayed).await.at;
-    fixture.make_due(delayed).await;
-    for job in fixture.lease_due(2).await {
-        assert_eq!(fixture.settle(&job, JobResult::HandedBack).await, SettleReply::Settled);
-    }
-    assert_eq!(fixture.record(delayed).await.at, planned);
-    assert_eq!(fixture.counts().await, [1, 1, 0, 0]);
+    let planned = fixture.record(due).await.at;
+    let job = fixture.lease_one().await;
+    fixture.after(SHORT).await;
+    assert_eq!(fixture.settle(&job, JobResult::HandedBack).await, SettleReply::Settled);
+    assert_eq!(fixture.record(due).await.at, planned);
     let job = fixture.lease_due(2).await;
     assert_eq!(leased_ids(&job), [due]);
     assert_eq!(job[0].attempts_made, 0);

@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use super::table::{JobPhase, JobTable};
 use crate::backend::jobs::{
-    FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS,
-    SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
+    FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, SettleReply,
+    UNSUPPORTED_ERROR, UnsupportedJob, retry_delay,
 };
 use crate::duration::millis;
 
@@ -40,9 +40,6 @@ impl JobTable {
             }
         }
         self.check_unsupported(request, &mut reply, now);
-        if reply.leased.len() < request.tokens.len() {
-            reply.upcoming = self.upcoming(request.upcoming, now);
-        }
         let next = self.heads.first().into_iter().chain(self.running.first());
         reply.next = next.map(|(at, _)| Duration::from_millis(at.saturating_sub(now))).min();
         reply
@@ -87,21 +84,6 @@ impl JobTable {
         }
     }
 
-    fn upcoming(&self, look_ahead: LookAhead, now: u64) -> Vec<UpcomingJob> {
-        let later = self.heads.range((now + 1, Uuid::nil())..).map(|(_, id)| *id);
-        let ids: Vec<Uuid> = match look_ahead {
-            LookAhead::Nothing => Vec::new(),
-            LookAhead::Soonest(most) => later.take(most).collect(),
-            LookAhead::Latest(most) => later.rev().take(most).collect(),
-        };
-        let waiting = ids.into_iter().filter_map(|id| {
-            let job = self.jobs.get(&id).filter(|job| job.for_lock)?;
-            let group = job.group.clone();
-            Some(UpcomingJob { id, group })
-        });
-        waiting.collect()
-    }
-
     fn expire_leases(&mut self, now: u64, dead: &mut Vec<Uuid>) {
         while let Some(&(_, id)) = self.running.first().filter(|(until, _)| *until <= now) {
             let Some(job) = self.jobs.get_mut(&id) else {
@@ -111,7 +93,7 @@ impl JobTable {
             let is_started = matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token));
             if is_started {
                 let delay = retry_delay(job.delay, job.attempts_made);
-                (job.due, job.for_lock) = (now.saturating_add(millis(delay)), false);
+                job.due = now.saturating_add(millis(delay));
             }
             if is_started && job.stalls > 0 {
                 job.expired = job.started;
@@ -142,7 +124,7 @@ impl JobTable {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
-        job.cause = None;
+        (job.cause, job.parked) = (None, None);
         let worker = worker.to_owned();
         job.phase = JobPhase::Running { token, until, worker };
         self.running.insert((until, id));
@@ -159,13 +141,18 @@ impl JobTable {
             attempts_made: job.attempts_made,
             max_attempts: job.max_attempts,
             delay: job.delay,
-            early: Duration::from_millis(job.due.saturating_sub(now)),
+            missed_slots: job.missed_slots,
+            coalesces: job.digest.is_some(),
             age: Duration::from_millis(now.saturating_sub(job.stored)),
             is_suspect: job.stalls > 0,
         })
     }
 
     pub(super) fn extend(&mut self, id: Uuid, lease_token: Uuid, new_until: u64) -> bool {
+        if self.parked_by(id, lease_token).is_some() {
+            self.set_head(id, new_until);
+            return true;
+        }
         let Some(JobPhase::Running { token, until, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.phase) else {
             return false;
         };
@@ -178,7 +165,38 @@ impl JobTable {
         true
     }
 
+    pub(super) fn park(&mut self, id: Uuid, token: Uuid, until: u64) -> bool {
+        if self.jobs.get(&id).is_some_and(|job| job.started == Some(token)) || !self.extend(id, token, until) {
+            return false;
+        }
+        self.leave_phase(id);
+        if let Some(job) = self.jobs.get_mut(&id) {
+            if let JobPhase::Running { worker, .. } =
+                std::mem::replace(&mut job.phase, JobPhase::Waiting { head: None })
+            {
+                job.parked = Some((token, worker));
+            }
+            job.error.take_if(|_| job.attempts_made + job.stalls == 0);
+            self.waiting.insert((job.due, id));
+        }
+        self.set_head(id, until);
+        true
+    }
+
+    /// Returns the worker, if the job is parked under the job lease `token`.
+    fn parked_by(&self, id: Uuid, token: Uuid) -> Option<String> {
+        let (parked, worker) = self.jobs.get(&id)?.parked.as_ref()?;
+        (*parked == token).then(|| worker.clone())
+    }
+
+    fn unpark(&mut self, id: Uuid, token: Uuid, until: u64) {
+        if let Some(worker) = self.parked_by(id, token) {
+            self.start_lease(id, token, until, &worker);
+        }
+    }
+
     pub(super) fn start(&mut self, id: Uuid, token: Uuid, until: u64) -> bool {
+        self.unpark(id, token, until);
         let is_valid = self.extend(id, token, until);
         if let Some(job) = self.jobs.get_mut(&id).filter(|_| is_valid) {
             (job.started, job.digest) = (Some(token), None);
@@ -187,10 +205,12 @@ impl JobTable {
     }
 
     pub(super) fn settle(&mut self, id: Uuid, lease_token: Uuid, result: &JobResult, now: u64) -> SettleReply {
+        self.unpark(id, lease_token, now);
         let Some(job) = self.jobs.get_mut(&id) else {
             return SettleReply::NotLeased;
         };
-        if *result == JobResult::Done {
+        let runs_elsewhere = matches!(job.phase, JobPhase::Running { token, .. } if token != lease_token);
+        if *result == JobResult::Done && !(runs_elsewhere && job.stalls == 0) {
             self.remove(id, FindReply::Done, now);
             return SettleReply::Settled;
         }
@@ -214,22 +234,25 @@ impl JobTable {
         let Some(job) = self.jobs.get_mut(&id) else {
             return SettleReply::NotLeased;
         };
+        job.missed_slots = if *result == JobResult::NoSlot {
+            job.missed_slots + 1
+        } else {
+            0
+        };
         match result {
             JobResult::Retry { delay, cause, error } => {
                 job.attempts_made += 1;
                 job.error = Some(error.clone());
-                job.for_lock = false;
                 job.due = now.saturating_add(millis(*delay));
                 if job.attempts_made >= job.max_attempts.max(min_attempts) {
                     self.dead_letter(id, cause.clone(), now);
                     return SettleReply::Exhausted;
                 }
             }
-            JobResult::Postponed { delay, for_lock, error } => {
+            JobResult::Postponed { delay, error } => {
                 job.error = error
                     .clone()
                     .or(job.error.take_if(|_| job.attempts_made + job.stalls > 0));
-                job.for_lock = *for_lock;
                 job.due = now.saturating_add(millis(*delay));
             }
             JobResult::Dead { cause, error } => {
@@ -248,7 +271,7 @@ impl JobTable {
                 self.notifications.jobs_changed = true;
                 return SettleReply::Settled;
             }
-            JobResult::Done | JobResult::HandedBack => {}
+            JobResult::Done | JobResult::HandedBack | JobResult::NoSlot => {}
         }
         let due = job.due;
         job.phase = JobPhase::Waiting { head: None };

@@ -59,8 +59,6 @@ impl MemoryJobBackend {
         Self {
             jobs: store.jobs(namespace),
             locks: store,
-            // Channels and locks share one map of notifiers. No lock key may begin with
-            // `RESERVED_PREFIX`, so this name cannot collide with a lock's name.
             channel: format!("{namespace}{RESERVED_PREFIX}{{queue}}"),
         }
     }
@@ -108,6 +106,10 @@ impl JobBackend for MemoryJobBackend {
         })
     }
 
+    fn park(&self, id: Uuid, token: Uuid, lease: Duration, _timeout: Duration) -> BackendFuture<'_, bool> {
+        self.step(|table, now| table.park(id, token, now.saturating_add(millis(lease))))
+    }
+
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, _timeout: Duration) -> BackendFuture<'_, bool> {
         self.step(|table, now| table.start(id, token, now.saturating_add(millis(lease))))
     }
@@ -118,10 +120,6 @@ impl JobBackend for MemoryJobBackend {
             table.notifications.jobs_changed &= run.notify;
             settled
         })
-    }
-
-    fn make_due(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, ()> {
-        self.step(|table, now| table.make_due(id, now))
     }
 
     fn count(&self, _timeout: Duration) -> BackendFuture<'_, JobCounts> {

@@ -69,9 +69,9 @@ pub(super) struct StoredJob {
     /// The token of the last job lease that expired and was counted as an attempt. If its worker
     /// later reports that the function did not run, the attempt is given back.
     pub(super) expired: Option<Uuid>,
-    /// True if the job is waiting for its lock. When that lock is released, the job can be leased
-    /// without waiting for its `due` time.
-    pub(super) for_lock: bool,
+    pub(super) missed_slots: u32,
+    /// The token and the worker of the job lease, while the job is parked.
+    pub(super) parked: Option<(Uuid, String)>,
     pub(super) phase: JobPhase,
     pub(super) cause: Option<String>,
     pub(super) error: Option<String>,
@@ -125,14 +125,15 @@ impl JobTable {
             payload: new.payload.clone(),
             digest: new.digest.clone(),
             stored: now,
-            due: now.saturating_add(if new.is_due { 0 } else { millis(new.delay) }),
+            due: now,
             delay: new.delay,
             max_attempts: new.max_attempts,
             attempts_made: 0,
             stalls: 0,
             started: None,
             expired: None,
-            for_lock: true,
+            missed_slots: 0,
+            parked: None,
             phase: JobPhase::Waiting { head: None },
             cause: None,
             error: None,
@@ -157,12 +158,16 @@ impl JobTable {
 
     /// Lets workers lease a waiting job from the time `from`, and wakes them.
     pub(super) fn make_head(&mut self, id: Uuid, from: u64) {
+        self.set_head(id, from);
+        self.notifications.jobs_changed = true;
+    }
+
+    pub(super) fn set_head(&mut self, id: Uuid, from: u64) {
         if let Some(JobPhase::Waiting { head }) = self.jobs.get_mut(&id).map(|job| &mut job.phase) {
             if let Some(before) = head.replace(from) {
                 self.heads.remove(&(before, id));
             }
             self.heads.insert((from, id));
-            self.notifications.jobs_changed = true;
         }
     }
 
@@ -188,8 +193,8 @@ impl JobTable {
         }
     }
 
-    /// Removes a job from its group (the jobs with the same lock key). If the next job is waiting
-    /// for the lock, it can be leased at once, because the lock is probably free now.
+    /// Removes a job from its group (the jobs with the same lock key). The next job goes behind
+    /// those of other groups, so that a long group delays none of them.
     pub(super) fn leave_group(&mut self, id: Uuid, now: u64) {
         let Some(job) = self.jobs.get(&id) else {
             return;
@@ -202,23 +207,9 @@ impl JobTable {
             self.groups.remove(&job.group);
             return;
         };
-        let Some(job) = self.jobs.get_mut(&next) else {
-            return;
-        };
-        if !matches!(job.phase, JobPhase::Waiting { head: None }) {
-            return;
+        if matches!(self.phase(next), Some(JobPhase::Waiting { head: None })) {
+            self.make_head(next, now);
         }
-        if job.for_lock {
-            // The job is waiting for its lock. Move `job.due` to at least `job.delay` from now,
-            // although `make_head` below lets a worker lease the job at once. A job that is leased
-            // before it is due counts as early, so the worker tries the lock only once instead of
-            // waiting for it.
-            self.waiting.remove(&(job.due, next));
-            job.due = job.due.max(now.saturating_add(millis(job.delay)));
-            self.waiting.insert((job.due, next));
-        }
-        let from = if job.for_lock { now } else { job.due };
-        self.make_head(next, from);
     }
 
     pub(super) fn remove(&mut self, id: Uuid, end: FindReply, now: u64) {
@@ -244,15 +235,6 @@ impl JobTable {
     pub(super) fn withdraw(&mut self, id: Uuid, now: u64) {
         if self.cancel(id, now) == Cancellation::NotFound && !self.ended.contains_key(&id) {
             self.store_result(id, FindReply::Cancelled, now);
-        }
-    }
-
-    pub(super) fn make_due(&mut self, id: Uuid, now: u64) {
-        if let Some(job) = self.jobs.get(&id)
-            && job.for_lock
-            && matches!(job.phase, JobPhase::Waiting { head: Some(from) } if from > now)
-        {
-            self.make_head(id, now);
         }
     }
 
@@ -283,7 +265,8 @@ impl JobTable {
             stalls: 0,
             started: None,
             expired: None,
-            for_lock: true,
+            missed_slots: 0,
+            parked: None,
             phase: JobPhase::Waiting { head: None },
             cause: None,
             error: None,

@@ -1,7 +1,5 @@
 //! Tests the table with explicit times.
 
-use futures_util::FutureExt;
-
 use super::*;
 use crate::Key;
 use crate::backend::QueueRequest;
@@ -116,20 +114,6 @@ fn lock_can_stay_taken_after_release() {
     );
     assert_eq!(acquire(&table, 2, at(2_999)), None);
     assert!(acquire(&table, 2, at(3_000)).is_some());
-}
-
-#[test]
-fn release_notifies_every_subscriber() {
-    let table = LockTable::default();
-    acquire(&table, 1, at(0)).unwrap();
-    let mut subscriptions = [table.subscribe("k"), table.subscribe("k"), table.subscribe("other")];
-    release(&table, 1, at(0));
-    let notified = subscriptions
-        .iter_mut()
-        .map(|subscription| subscription.changed().now_or_never().is_some());
-    assert!(notified.eq([true, true, false]));
-    assert!(!table.force_release("k", "an operator", None, at(0)));
-    assert!(subscriptions[0].changed().now_or_never().is_some());
 }
 
 #[test]

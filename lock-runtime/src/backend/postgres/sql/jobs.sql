@@ -22,14 +22,13 @@ CREATE OR REPLACE PROCEDURE distributed_lock.enqueue(prepared_job text) LANGUAGE
 DECLARE
   request jsonb := prepared_job;
   clock timestamptz := clock_timestamp();
-  due timestamptz := clock + distributed_lock.from_ms((request->'due_in_ms')::bigint);
 BEGIN
   INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, stored_at,
     state_at, due_at, delay_ms, attempts, digest)
   VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
     distributed_lock.group_name(request->>'namespace',
       concat(request->>'namespace', request->>'key')),
-    distributed_lock.next_position(), request->>'payload', clock, due, due,
+    distributed_lock.next_position(), request->>'payload', clock, clock, clock,
     (request->'delay_ms')::bigint, (request->'attempts')::bigint, request->>'digest');
 END $$;
 
@@ -41,14 +40,12 @@ BEGIN
 END $$;
 
 -- Makes the group's oldest job the next to run (`is_first`). Returns false if the group is empty or
--- already has a next job. If `try_at` is set, a worker may lease the job from then on, even before
--- it is due. The job then starts early only if its lock is free.
-CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
+-- already has a next job. The job goes behind those of other groups, so that a long group delays
+-- none of them.
+CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, clock timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  UPDATE job SET is_first = true, ready_at = coalesce(try_at, due_at),
-    due_at = greatest(due_at, try_at + from_ms(delay_ms)),
-    state_at = greatest(due_at, try_at + from_ms(delay_ms))
+  UPDATE job SET is_first = true, ready_at = clock
   WHERE id = (SELECT CASE WHEN NOT is_first THEN id END FROM job
     WHERE job_group = of_group ORDER BY is_first DESC, position LIMIT 1);
   RETURN FOUND;
@@ -56,14 +53,14 @@ END $$;
 
 -- Adds a new job to its namespace's job count, and clears `is_new`. If the job's group has no job
 -- marked `is_first`, `promote` marks one, and the workers are woken to run it.
-CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz)
+CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   admitted record;
 BEGIN
   UPDATE job SET is_new = false WHERE id = job_id RETURNING namespace, job_group INTO admitted;
   PERFORM add_to_count(admitted.namespace, 1);
-  IF promote(admitted.job_group, try_at) THEN
+  IF promote(admitted.job_group, clock) THEN
     PERFORM notify('jobs ' || admitted.namespace);
   END IF;
 END $$;
@@ -77,8 +74,8 @@ BEGIN
     PERFORM set_value('job lease', j.token::text, result, '1 minute');
   END IF;
   IF j.token IS NOT NULL AND result <> 'done' THEN
-    UPDATE job SET token = NULL, worker = NULL, leased_at = NULL, is_started = false,
-      stalls = j.stalls
+    UPDATE job SET token = NULL, worker = NULL, is_started = false, stalls = j.stalls,
+      missed_slots = CASE result WHEN 'no_slot' THEN missed_slots + 1 ELSE 0 END
     WHERE id = j.id;
   END IF;
 END $$;
@@ -108,7 +105,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.reschedule(j distributed_lock.job, d
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET state = 'waiting', state_at = due, due_at = due, ready_at = due, tried = j.tried,
-    waits_for_lock = j.waits_for_lock, error = j.error WHERE id = j.id;
+    error = j.error WHERE id = j.id;
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.retry(job_id uuid, clock timestamptz)
@@ -116,10 +113,9 @@ RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET state = 'waiting', state_at = clock, due_at = clock,
     job_group = group_name(namespace, namespace || key),
-    position = next_position(), tried = 0, stalls = 0, waits_for_lock = true, cause = NULL,
-    error = NULL
+    position = next_position(), tried = 0, stalls = 0, cause = NULL, error = NULL
   WHERE id = job_id;
-  PERFORM admit(job_id, NULL);
+  PERFORM admit(job_id, clock);
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.describe_job(j distributed_lock.job, clock timestamptz)
@@ -130,9 +126,9 @@ BEGIN
     'state', CASE WHEN j.state <> 'waiting' THEN j.state WHEN j.due_at <= clock THEN 'due'
       ELSE 'delayed' END,
     'state_us', epoch_us(j.state_at), 'stored_us', epoch_us(j.stored_at), 'delay_ms', j.delay_ms,
-    'token', j.token,
-    'early_ms', to_ms(j.due_at - j.leased_at), 'age_ms', to_ms(clock - j.stored_at),
-    'worker', j.worker, 'cause', j.cause, 'error', j.error);
+    'token', j.token, 'missed_slots', j.missed_slots, 'coalesces', j.digest IS NOT NULL,
+    'age_ms', to_ms(clock - j.stored_at),
+    'worker', CASE j.state WHEN 'running' THEN j.worker END, 'cause', j.cause, 'error', j.error);
 END $$;
 
 -- Returns true if a job's overdue lease may be ended now. It may not while another transaction
@@ -168,7 +164,6 @@ BEGIN
       j.due_at := clock + from_ms(
         least(j.delay_ms * 2 ^ least(j.tried, 40),
           greatest(j.delay_ms, (request->'max_delay_ms')::bigint))::bigint);
-      j.waits_for_lock := false;
     END IF;
     uses_attempt := j.is_started AND j.stalls > 0;
     j.tried := j.tried + uses_attempt::integer;
@@ -218,9 +213,11 @@ DECLARE
   j distributed_lock.job;
   new_token uuid;
   chosen uuid;
+  is_parked boolean;
   leased jsonb[] := '{}';
   unsupported jsonb[] := '{}';
-  upcoming jsonb[] := '{}';
+  tokens uuid[] := ARRAY(SELECT jsonb_array_elements_text(request->'tokens'));
+  ready uuid[];
 BEGIN
   FOR chosen IN
     SELECT id FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
@@ -228,21 +225,26 @@ BEGIN
   LOOP
     PERFORM admit(chosen, clock);
   END LOOP;
-  FOR new_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
-    -- If this request was resent, return the job that the token has already leased.
-    chosen := (SELECT id FROM job WHERE token = new_token);
-    IF chosen IS NULL AND bytes_left > 0 AND get_value('job lease', new_token::text) IS NULL THEN
-      chosen := coalesce(
-        (SELECT wanted::uuid FROM jsonb_array_elements_text(request->'supported') wanted
-          WHERE (SELECT state FROM job WHERE id = wanted::uuid AND is_free(tableoid, ctid, xmax))
-            = 'unsupported' LIMIT 1),
-        (SELECT id FROM job WHERE namespace = queue AND ready_at <= clock
-          AND is_free(tableoid, ctid, xmax) ORDER BY ready_at, position LIMIT 1));
+  -- Search only once, because a search passes all the dead rows that an old snapshot keeps.
+  ready := ARRAY(SELECT wanted::uuid FROM jsonb_array_elements_text(request->'supported') wanted
+      WHERE (SELECT state FROM job WHERE id = wanted::uuid AND is_free(tableoid, ctid, xmax))
+        = 'unsupported')
+    || ARRAY(SELECT id FROM job WHERE namespace = queue AND ready_at <= clock
+      AND is_free(tableoid, ctid, xmax) ORDER BY ready_at, position LIMIT cardinality(tokens));
+  -- If this request was resent, return the jobs that its tokens have already leased.
+  FOR new_token, chosen, is_parked IN
+    SELECT t, known.id, known.state = 'waiting' FROM unnest(tokens) t
+    LEFT JOIN LATERAL (SELECT id, state FROM job WHERE token = t OFFSET 0) known ON true
+  LOOP
+    IF chosen IS NULL AND ready <> '{}' AND bytes_left > 0
+      AND get_value('job lease', new_token::text) IS NULL
+    THEN
+      chosen := ready[1];
+      ready := ready[2:];
     END IF;
-    CONTINUE WHEN chosen IS NULL;
+    CONTINUE WHEN chosen IS NULL OR is_parked;
     UPDATE job SET state = 'running', state_at = clock + from_ms((request->'lease_ms')::bigint),
-      ready_at = NULL, cause = NULL,
-      token = new_token, worker = request->>'worker', leased_at = coalesce(leased_at, clock)
+      ready_at = NULL, cause = NULL, token = new_token, worker = request->>'worker'
     WHERE id = chosen RETURNING * INTO j;
     leased := leased || describe_job(j, clock);
     bytes_left := bytes_left - octet_length(j.payload);
@@ -255,17 +257,7 @@ BEGIN
     bytes_left := bytes_left - octet_length(j.payload);
     EXIT WHEN bytes_left <= 0;
   END LOOP;
-  IF cardinality(leased) < jsonb_array_length(request->'tokens') THEN
-    upcoming := ARRAY(SELECT jsonb_build_array(id, key) FROM (
-      (SELECT * FROM job WHERE namespace = queue AND ready_at > clock
-        ORDER BY ready_at LIMIT (request->'soonest')::bigint)
-      UNION ALL
-      (SELECT * FROM job WHERE namespace = queue AND ready_at > clock
-        ORDER BY ready_at DESC LIMIT (request->'latest')::bigint)
-    ) firsts WHERE waits_for_lock ORDER BY ready_at);
-  END IF;
-  RETURN jsonb_build_object('leased', leased, 'upcoming', upcoming, 'dead', dead,
-    'unsupported', unsupported,
+  RETURN jsonb_build_object('leased', leased, 'dead', dead, 'unsupported', unsupported,
     'next_ms', to_ms(least(
       (SELECT clock FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
         ORDER BY position LIMIT 1),
@@ -288,9 +280,12 @@ BEGIN
     RETURN CASE get_value('job end ' || (request->>'namespace'), request->>'id')
       WHEN 'done' THEN 'settled' ELSE 'not leased' END;
   -- The job's token differs from the request's, so the worker no longer has the job lease. Do not
-  -- store its result, unless that result is 'done', which is always accepted. If the request is a
-  -- resend, `earlier` holds the result that was stored the first time, so repeat that reply.
-  ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
+  -- store its result, unless that result is 'done', with the exception in `JobResult::Done`. If the
+  -- request is a resend, `earlier` holds the result that was stored the first time, so repeat that
+  -- reply.
+  ELSIF j.token IS DISTINCT FROM (request->>'token')::uuid
+    AND (result <> 'done' OR (j.state = 'running' AND j.stalls = 0))
+  THEN
     earlier := get_value('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
       -- 'postponed' means that the body never started, so undo the attempt that was counted when
@@ -312,15 +307,14 @@ BEGIN
   CASE result
   WHEN 'done' THEN has_ready := end_job(j, 'done');
   WHEN 'dead', 'exhausted' THEN has_ready := end_job(j, 'dead');
-  WHEN 'handed_back' THEN PERFORM reschedule(j, j.due_at);
+  WHEN 'handed_back', 'no_slot' THEN PERFORM reschedule(j, j.due_at);
   WHEN 'retry', 'postponed' THEN
-    j.waits_for_lock := request->'waits_for_lock';
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
     -- Set `state_at` to `clock`, but later than that of every other unsupported job, and later than
     -- every worker's cursor (stored in `expiring_value`). A worker checks only the jobs after its
     -- cursor, so it would otherwise skip this job if the clock was set back.
-    UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error,
+    UPDATE job SET state = 'unsupported', ready_at = NULL, cause = j.cause, error = j.error,
       state_at = greatest(clock,
         (SELECT max(state_at) + '1 us' FROM job
           WHERE namespace = j.namespace AND state = 'unsupported'),
@@ -421,6 +415,7 @@ DECLARE
   j distributed_lock.job;
   outcome text;
   total bigint := 0;
+  lease_end timestamptz := clock + from_ms((request->'lease_ms')::bigint);
   lease_token uuid;
   extended boolean[] := '{}';
 BEGIN
@@ -447,7 +442,7 @@ BEGIN
       RETURN to_jsonb(total);
     END IF;
     CALL enqueue(request::text);
-    PERFORM admit((request->>'id')::uuid, NULL);
+    PERFORM admit((request->>'id')::uuid, clock);
   WHEN 'has_unfinished' THEN
     RETURN to_jsonb(EXISTS (SELECT FROM job
       WHERE job_group = group_name(queue, queue || (request->>'key'))));
@@ -455,25 +450,30 @@ BEGIN
   WHEN 'extend' THEN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
       -- As in `renew`, a stalled extension must not undo a later one.
-      UPDATE job SET state_at = greatest(state_at, clock + from_ms((request->'lease_ms')::bigint)),
-        is_started = is_started OR request ? 'starts',
-        digest = CASE WHEN NOT request ? 'starts' THEN digest END
-        WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
+      UPDATE job SET
+        state_at = CASE state WHEN 'running' THEN greatest(state_at, lease_end) ELSE state_at END,
+        ready_at = CASE state WHEN 'waiting' THEN greatest(ready_at, lease_end) END
+      WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
       -- If another transaction has locked the job's row, store the extension in `expiring_value`
-      -- instead. A request to start the job just fails.
-      IF NOT FOUND AND NOT request ? 'starts' THEN
+      -- instead.
+      IF NOT FOUND THEN
         PERFORM set_value('job extended', token::text, '', from_ms((request->'lease_ms')::bigint))
         FROM job WHERE token = lease_token;
       END IF;
       extended := extended || FOUND;
     END LOOP;
     RETURN to_jsonb(extended);
+  WHEN 'park' THEN
+    UPDATE job SET state = 'waiting', state_at = due_at, ready_at = greatest(ready_at, lease_end),
+      error = CASE WHEN tried + stalls > 0 THEN error END
+    WHERE token = (request->>'token')::uuid AND NOT is_started AND is_free(tableoid, ctid, xmax);
+    RETURN to_jsonb(FOUND);
+  WHEN 'start' THEN
+    UPDATE job SET state = 'running', state_at = greatest(state_at, lease_end), ready_at = NULL,
+      is_started = true, digest = NULL
+    WHERE token = (request->>'token')::uuid AND is_free(tableoid, ctid, xmax);
+    RETURN to_jsonb(FOUND);
   WHEN 'settle' THEN RETURN to_jsonb(settle(request, j, clock));
-  WHEN 'make_due' THEN
-    IF j.ready_at > clock AND j.waits_for_lock THEN
-      UPDATE job SET ready_at = clock WHERE id = j.id;
-      PERFORM notify('jobs ' || queue);
-    END IF;
   WHEN 'announce' THEN PERFORM notify('jobs ' || queue, left(request->>'change', 1000));
   WHEN 'count' THEN RETURN count_jobs(queue, clock);
   WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
@@ -487,6 +487,7 @@ BEGIN
       RETURN '"running"';
     ELSIF j.id IS NOT NULL THEN
       outcome := 'cancelled';
+      PERFORM end_lease(j, 'ended');
       IF end_job(j, outcome) THEN
         PERFORM notify('jobs ' || queue);
       END IF;

@@ -521,9 +521,8 @@ BEGIN
   RETURN to_jsonb(replies);
 END $$;
 
--- Announces a release to the waiting processes, and to the workers that have a job for this lock.
-CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, lock_namespace text,
-  clock timestamptz)
+-- Announces a release to the waiting processes.
+CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF EXISTS (SELECT FROM waiters(lock_name)) THEN
@@ -534,9 +533,6 @@ BEGIN
     ELSE
       PERFORM settle(lock_name);
     END IF;
-  END IF;
-  IF EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name)) THEN
-    PERFORM notify('lock ' || lock_name);
   END IF;
 END $$;
 
@@ -571,11 +567,8 @@ BEGIN
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
-    IF EXISTS (SELECT FROM waiters(lock_name) UNION ALL SELECT FROM job
-      WHERE job_group = group_name(request->>'namespace', lock_name))
-    THEN
-      PERFORM announce_release(lock_name, request->>'namespace', clock)
-      WHERE NOT is_blocked(request);
+    IF EXISTS (SELECT FROM waiters(lock_name)) THEN
+      PERFORM announce_release(lock_name, clock) WHERE NOT is_blocked(request);
     END IF;
     RETURN '"done"';
   END IF;
@@ -604,7 +597,7 @@ BEGIN
     ttl_ms = to_ms(clock - lease_end(is_released, until, ttl_ms))
   WHERE is_of(name, fence, lock_name, horizon_of(lock_name));
   PERFORM delete_expired(lock_name, clock);
-  PERFORM announce_release(lock_name, request->>'namespace', clock);
+  PERFORM announce_release(lock_name, clock);
   RETURN 'true';
 END $$;
 

@@ -36,12 +36,12 @@ RETURNS text LANGUAGE sql AS $$
 $$;
 
 -- A fast path of `run` for a batch with one lock: a release, an exclusive acquire, or both in that
--- order. Falls back to `run` if the lock has a waiter, job, tie or other holder.
+-- order. Falls back to `run` if the lock has a waiter, tie or other holder.
 --
 -- The other parameters repeat the contents of `batch`. Keep the number of expressions low: PL/pgSQL
 -- prepares each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
-  INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid,
+  INOUT batch text, lock_name text, released uuid, acquirer uuid,
   acquirer_value text, lease_ms bigint)
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -60,7 +60,6 @@ BEGIN
           AND until > clock_timestamp() FOR UPDATE SKIP LOCKED)
         AND (acquirer IS NULL OR mode = 'exclusive')
         AND NOT EXISTS (SELECT FROM waiters(lock_name))
-        AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name))
       RETURNING '[["done"]]', CASE WHEN acquirer IS NULL
         THEN set_config('synchronous_commit', 'off', true) END INTO replies, ignored;
     END IF;
@@ -116,8 +115,6 @@ BEGIN
         WHERE value->>'do' = 'release' AND value->'keep_ms' = '0' AND NOT value ? 'successor'
         OFFSET 0) r
       WHERE lock_name <> ALL (repeated) AND NOT EXISTS (SELECT FROM waiters(lock_name) OFFSET 0)
-        AND NOT EXISTS (SELECT FROM job
-          WHERE job_group = group_name(request->>'namespace', lock_name) OFFSET 0)
       OFFSET 0) releases
     WHERE holder.ctid = held RETURNING releases.place
   LOOP
@@ -285,7 +282,7 @@ BEGIN
     CONTINUE WHEN replies[i] IS NOT NULL;
     request := requests->(i - 1);
     IF (is_queue_blocked AND request->>'do' <> 'extend') OR (request ? 'names'
-      AND request->>'do' NOT IN ('acquire', 'release', 'inspect', 'lease', 'extend')
+      AND request->>'do' NOT IN ('acquire', 'release', 'inspect', 'lease', 'extend', 'park', 'start')
       AND is_blocked(request))
     THEN
       replies[i] := '{"is_blocked": true}';

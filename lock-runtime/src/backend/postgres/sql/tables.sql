@@ -113,10 +113,10 @@ BEGIN
       delay_ms bigint NOT NULL,
       attempts bigint NOT NULL,
       tried bigint NOT NULL DEFAULT 0,
-      waits_for_lock boolean NOT NULL DEFAULT true,
+      missed_slots bigint NOT NULL DEFAULT 0,
+      -- The job lease. A waiting job that has one is parked, and `ready_at` is when it expires.
       token uuid,
       worker text,
-      leased_at timestamptz,
       cause text,
       error text,
       is_started boolean NOT NULL DEFAULT false,

@@ -1,7 +1,7 @@
--- Enqueues a job. ARGV: id, group, payload, delay, maximum attempts, queue size limit, 1 if the job
--- is due at once, digest (optional). Returns {1}, or {2, id} if the call is coalesced with that
--- job, or {0, number of jobs} if the queue is full.
-local id, group, digest = ARGV[1], ARGV[2], ARGV[8]
+-- Enqueues a job. ARGV: id, group, payload, delay, maximum attempts, queue size limit, digest
+-- (optional). Returns {1}, or {2, id} if the call is coalesced with that job, or
+-- {0, number of jobs} if the queue is full.
+local id, group, digest = ARGV[1], ARGV[2], ARGV[7]
 if redis.call('HGET', JOBS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
 end
@@ -28,11 +28,10 @@ local record = {
   group = group,
   stored = now,
   digest = digest,
-  due = ARGV[7] == '1' and now or now + tonumber(ARGV[4]),
+  due = now,
   delay = tonumber(ARGV[4]),
   attempts = tonumber(ARGV[5]),
   tried = 0,
-  for_lock = 1,
 }
 local is_first = append(id, record)
 wait(id, record, is_first)

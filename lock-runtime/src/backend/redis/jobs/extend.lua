@@ -9,8 +9,9 @@ end
 local replies = {}
 for i = 2, #ARGV, 2 do
   local id = ARGV[i]
-  if redis.call('HGET', LEASES, ARGV[i + 1]) == id then
-    redis.call('ZADD', RUNNING, now + lease, id)
+  local record = read(id)
+  if is_leased(record, ARGV[i + 1]) then
+    redis.call('ZADD', record.parked and HEADS or RUNNING, now + lease, id)
     replies[#replies + 1] = 1
   else
     replies[#replies + 1] = 0

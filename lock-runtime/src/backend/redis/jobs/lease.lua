@@ -2,30 +2,28 @@
 --   1      job lease duration
 --   2      maximum retry delay
 --   3      owner label
---   4, 5   number and kind ('soonest', 'latest') of upcoming jobs to return
---   6      attempts allowed if a job's worker dies, even if the job's own limit is lower
---   7      worker id
---   8      position of the last unsupported job that the worker has checked
---   9      number of unsupported jobs to return
---   10     how long a job may stay unsupported before it becomes a dead letter
---   11     prefix for the error text of such a dead letter
---   12     how many times a job's lease may expire without using an attempt
---   13     number of jobs that other workers marked unsupported but this worker can run
---   14...  the ids of those jobs, then one lease token for each job that may be leased
+--   4      attempts allowed if a job's worker dies, even if the job's own limit is lower
+--   5      worker id
+--   6      position of the last unsupported job that the worker has checked
+--   7      number of unsupported jobs to return
+--   8      how long a job may stay unsupported before it becomes a dead letter
+--   9      prefix for the error text of such a dead letter
+--   10     how many times a job's lease may expire without using an attempt
+--   11     number of jobs that other workers marked unsupported but this worker can run
+--   12...  the ids of those jobs, then one lease token for each job that may be leased
 --
--- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a
--- repair (repair.lua), a sixth value counts the lost jobs. The lists contain:
---   leased       {id, token, group, payload, tried, attempts, delay, early, age, stalls}
---   upcoming     {id, group}
+-- Returns {leased, dead, unsupported, ms until the next job may be ready or -1}. After a
+-- repair (repair.lua), a fifth value counts the lost jobs. The lists contain:
+--   leased       {id, token, group, payload, tried, attempts, delay, age, stalls, missed slots,
+--                1 if it has a digest}
 --   unsupported  {id, position, payload}
-local lease, max_delay, worker, upcoming =
-  tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], tonumber(ARGV[4])
-local is_latest, min_attempts = ARGV[5] == 'latest', tonumber(ARGV[6])
-local worker_id, last_checked, check_limit = ARGV[7], ARGV[8], tonumber(ARGV[9])
-local max_unsupported, error_prefix = tonumber(ARGV[10]), ARGV[11]
-local max_stalls = tonumber(ARGV[12])
-local SUPPORTED = 14
-local TOKENS = SUPPORTED + tonumber(ARGV[13])
+local lease, max_delay, worker = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3]
+local min_attempts = tonumber(ARGV[4])
+local worker_id, last_checked, check_limit = ARGV[5], ARGV[6], tonumber(ARGV[7])
+local max_unsupported, error_prefix = tonumber(ARGV[8]), ARGV[9]
+local max_stalls = tonumber(ARGV[10])
+local SUPPORTED = 12
+local TOKENS = SUPPORTED + tonumber(ARGV[11])
 -- A worker that sends no request for this many ms is considered dead.
 local WORKER_MEMORY = 60000
 local refusal = begin()
@@ -44,7 +42,6 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0
   if record.started then
     record.due = now + math.min(record.delay * 2 ^ math.min(record.tried, 40),
       math.max(record.delay, max_delay))
-    record.for_lock = 0
   end
   local uses_attempt = record.started and record.stalls
   if uses_attempt then
@@ -71,7 +68,8 @@ local function add_leased(id, record)
   bytes = bytes + #payload
   leased[#leased + 1] = {
     id, record.token, record.group, payload, record.tried, record.attempts, record.delay,
-    math.max(0, record.due - record.leased), math.max(0, now - record.stored), record.stalls or 0,
+    math.max(0, now - record.stored), record.stalls or 0, record.missed_slots or 0,
+    record.digest and 1 or 0,
   }
 end
 
@@ -92,12 +90,7 @@ local used = 0
 local function lease_job(id)
   local record = read(id)
   used = used + 1
-  record.token, record.worker, record.leased, record.unsupported =
-    free_tokens[used], worker, now, nil
-  record.lease = lease
-  redis.call('ZREM', HEADS, id)
-  redis.call('ZREM', PENDING, id)
-  redis.call('HSET', LEASES, record.token, id)
+  begin_lease(id, record, {token = free_tokens[used], worker = worker, lease = lease})
   write(id, record)
   add_leased(id, record)
 end
@@ -156,23 +149,6 @@ if oldest then
   end
 end
 
-local waiting = {}
-if upcoming > 0 and #leased <= #ARGV - TOKENS then
-  -- Select the jobs that are not due yet, which sort last in HEADS.
-  local count = redis.call('ZCARD', HEADS)
-  local from = redis.call('ZCOUNT', HEADS, '-inf', now)
-  local to = math.min(count, from + upcoming) - 1
-  if is_latest then
-    from, to = math.max(from, count - upcoming), count - 1
-  end
-  for _, id in ipairs(to < from and {} or redis.call('ZRANGE', HEADS, from, to)) do
-    local record = read(id)
-    if record.for_lock == 1 then
-      waiting[#waiting + 1] = {id, record.group}
-    end
-  end
-end
-
 local next_in = -1
 for _, key in ipairs({HEADS, RUNNING}) do
   local earliest = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]
@@ -190,4 +166,4 @@ local lost = tonumber(redis.call('HGET', LEASES, LOST))
 if lost then
   redis.call('HDEL', LEASES, LOST)
 end
-return {leased, waiting, dead, unsupported, next_in, lost}
+return {leased, dead, unsupported, next_in, lost}

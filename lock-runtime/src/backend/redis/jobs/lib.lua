@@ -5,11 +5,12 @@
 -- KEYS, all in one slot:
 -- - `jobs` (hash): id -> JSON record with these fields:
 --   - group, error, stored (time), due (time), delay (ms), attempts (maximum), tried (so far)
---   - for_lock: 1 if the job waits for its lock
+--   - missed_slots: see `LeasedJob::missed_slots`
 --   - previous: id of the preceding job in the group, if any
 --   - digest: with `coalesce`, a hash of the call, until the job first starts
 --   - stalls: number of leases that expired without using an attempt
---   - if running: token, worker, leased (time), lease (ms), started
+--   - if running: token, worker, lease (ms), started
+--   - if parked: parked, with the token, worker and lease. The job is indexed as a waiting job.
 --   - if dead: cause, died (time)
 --   - if unsupported: unsupported (cause)
 -- - `payloads` (hash): id -> payload
@@ -150,7 +151,33 @@ local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
   remember('t:' .. record.token, LEASE_MEMORY)
-  record.token, record.worker, record.leased, record.lease, record.started = nil, nil, nil, nil, nil
+  record.token, record.worker, record.lease, record.started = nil, nil, nil, nil
+end
+
+-- Turns a waiting job into a running one. `terms` has the token, the worker and the lease.
+local function begin_lease(id, record, terms)
+  record.token, record.worker, record.lease = terms.token, terms.worker, terms.lease
+  record.parked, record.unsupported = nil, nil
+  redis.call('ZREM', HEADS, id)
+  redis.call('ZREM', PENDING, id)
+  redis.call('HSET', LEASES, record.token, id)
+end
+
+-- Returns true if `token` is the lease of this running or parked job.
+local function is_leased(record, token)
+  return record and (record.parked or record).token == token
+end
+
+local function unpark(id, record)
+  if record.parked then
+    redis.call('ZREM', ENDED, 't:' .. record.parked.token)
+    begin_lease(id, record, record.parked)
+  end
+end
+
+-- Clears the error of a job that only could not start.
+local function keep_only_error_of_run(record)
+  record.error = (record.tried > 0 or record.stalls) and record.error or nil
 end
 
 -- Removes a job from the sorted sets and its group. Returns true if the group's next job may now be
@@ -171,18 +198,10 @@ local function leave(id, record, how)
     return false
   end
   local next_record = read(after)
-  local at = next_record.due
-  if next_record.for_lock == 1 then
-    -- The next job waits for the lock, which was probably just released. Set `at` to now, so that a
-    -- worker can lease the job at once. But keep `due` in the future, so that the worker tries the
-    -- lock only once. For a job that is due, the worker would wait for the lock.
-    next_record.due = math.max(next_record.due, now + next_record.delay)
-    redis.call('ZADD', PENDING, next_record.due, after)
-    at = now
-  end
   next_record.previous = nil
   write(after, next_record)
-  redis.call('ZADD', HEADS, at, after)
+  -- The job goes behind those of other groups, so that a long group delays none of them.
+  redis.call('ZADD', HEADS, now, after)
   return true
 end
 
@@ -207,7 +226,7 @@ end
 -- Moves a job to the dead letters. Returns true if the group's next job may now be leasable.
 local function dead_letter(id, record, cause, error, how)
   local has_due = leave(id, record, how)
-  record.cause, record.error, record.unsupported = cause, error, nil
+  record.cause, record.error, record.unsupported, record.parked = cause, error, nil, nil
   add_dead(id, record, now_exactly)
   notify_end(id)
   return has_due
@@ -217,7 +236,7 @@ end
 local function retry(id, record)
   leave(id, record)
   record.cause, record.error, record.stalls, record.died = nil, nil, nil, nil
-  record.due, record.tried, record.for_lock = now, 0, 1
+  record.due, record.tried = now, 0
   local is_first = append(id, record)
   wait(id, record, is_first)
   return is_first

@@ -19,14 +19,14 @@ use tokio::sync::Mutex;
 use uuid::Uuid;
 
 use self::scripts::{
-    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, START, SWEEP_DEAD,
+    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, START, SWEEP_DEAD,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
 use crate::backend::jobs::{
     Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState,
-    LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob,
-    SettleReply, Settlement, UNSUPPORTED_ERROR,
+    LeaseJobsRequest, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply,
+    Settlement, UNSUPPORTED_ERROR,
 };
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::script::{LuaScript, ScriptCall};
@@ -140,7 +140,7 @@ impl JobBackend for RedisJobBackend {
         let fields = (job.id.to_string(), &job.group, &job.payload);
         let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
         let script = self.call(&ENQUEUE).arg(fields).arg(limits);
-        let script = script.arg(u8::from(job.is_due)).args(job.digest.iter());
+        let script = script.args(job.digest.iter());
         Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
     }
 
@@ -165,18 +165,13 @@ impl JobBackend for RedisJobBackend {
     }
 
     fn lease(&self, request: &LeaseJobsRequest, timeout: Duration) -> BackendFuture<'_, LeasedJobs> {
-        let (upcoming, which) = match request.upcoming {
-            LookAhead::Nothing => (0, "soonest"),
-            LookAhead::Soonest(most) => (most, "soonest"),
-            LookAhead::Latest(most) => (most, "latest"),
-        };
         let check_limit = request.check_limit.min(MAX_LISTED as usize);
         let supported = &request.supported[..request.supported.len().min(MAX_LEASED)];
         let tokens = request.tokens.iter().take(MAX_LEASED);
         let script = self
             .call(&LEASE)
             .arg((lease_millis(request.lease), millis(MAX_RETRY_DELAY), &request.worker))
-            .arg((upcoming.min(MAX_LISTED as usize), which, MIN_ATTEMPTS_AFTER_DEATHS))
+            .arg(MIN_ATTEMPTS_AFTER_DEATHS)
             .arg((request.worker_id.to_string(), request.last_checked.min(MAX_COUNT)))
             .arg((check_limit, millis(request.max_unsupported_time)))
             .arg((UNSUPPORTED_ERROR, MAX_STALLS, supported.len()))
@@ -191,6 +186,12 @@ impl JobBackend for RedisJobBackend {
         Box::pin(self.request("extend", script, timeout, move |reply| reply::extended(reply, count)))
     }
 
+    fn park(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool> {
+        let job = (id.to_string(), token.to_string());
+        let script = self.call(&PARK).arg(job).arg(lease_millis(lease));
+        Box::pin(self.request("park", script, timeout, reply::flag))
+    }
+
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool> {
         let job = (id.to_string(), token.to_string());
         let script = self.call(&START).arg(job).arg(lease_millis(lease));
@@ -198,16 +199,11 @@ impl JobBackend for RedisJobBackend {
     }
 
     fn settle(&self, run: &Settlement, timeout: Duration) -> BackendFuture<'_, SettleReply> {
-        let (result, delay, for_lock, cause, error) = run.result.parts();
+        let (result, delay, cause, error) = run.result.parts();
         let job = (run.id.to_string(), run.token.to_string(), u8::from(run.notify));
-        let details = (result, millis(delay), u8::from(for_lock), cause);
+        let details = (result, millis(delay), cause);
         let script = self.call(&SETTLE).arg(job).arg(details).args(error.iter());
         Box::pin(self.request("settle", script, timeout, reply::settled))
-    }
-
-    fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {
-        let script = self.call(&MAKE_DUE).arg(id.to_string());
-        Box::pin(self.request("make_due", script, timeout, |reply| reply::flag(reply).map(drop)))
     }
 
     #[cfg(feature = "__admin")]

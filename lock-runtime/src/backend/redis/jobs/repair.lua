@@ -57,7 +57,7 @@ local function phases(progress)
     local record = read(id)
     if not record then
       record = {
-        group = '', stored = now, due = now, delay = 1000, attempts = 1, tried = 0, for_lock = 0,
+        group = '', stored = now, due = now, delay = 1000, attempts = 1, tried = 0,
         cause = 'unreadable',
         error = 'Redis has evicted its record',
       }

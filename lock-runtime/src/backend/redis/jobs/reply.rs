@@ -12,7 +12,7 @@ use super::repair::RepairStatus;
 use crate::backend::jobs::GroupPage;
 use crate::backend::jobs::{
     Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, SettleReply,
-    UnsupportedJob, UpcomingJob,
+    UnsupportedJob,
 };
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
@@ -44,18 +44,11 @@ pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {
 }
 
 pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
-    let [leased, upcoming, dead, unsupported, next, lost @ ..] = array(reply)? else {
+    let [leased, dead, unsupported, next, lost @ ..] = array(reply)? else {
         return None;
     };
     Some(LeasedJobs {
         leased: list(leased, leased_job)?,
-        upcoming: list(upcoming, |reply| match array(reply)? {
-            [id, group] => Some(UpcomingJob {
-                id: uuid(id)?,
-                group: text(group)?,
-            }),
-            _ => None,
-        })?,
         dead: list(dead, uuid)?,
         unsupported: list(unsupported, |reply| match array(reply)? {
             [id, position, payload] => Some(UnsupportedJob {
@@ -71,7 +64,7 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
 }
 
 fn leased_job(reply: &Value) -> Option<LeasedJob> {
-    let [id, token, group, payload, made, max, delay, early, age, stalls] = array(reply)? else {
+    let [id, token, group, payload, made, max, delay, age, stalls, missed, digest] = array(reply)? else {
         return None;
     };
     Some(LeasedJob {
@@ -82,7 +75,8 @@ fn leased_job(reply: &Value) -> Option<LeasedJob> {
         attempts_made: count(made)?,
         max_attempts: count(max)?,
         delay: duration(delay)?,
-        early: duration(early)?,
+        missed_slots: count(missed)?,
+        coalesces: flag(digest)?,
         age: duration(age)?,
         is_suspect: count(stalls)? > 0,
     })

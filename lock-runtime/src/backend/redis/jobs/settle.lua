@@ -1,15 +1,19 @@
--- Records a job's result. ARGV: id, token, 1 to notify the workers, result, delay, 1 if the job
--- waits for its lock, the cause of a death or of an unsupported job, error (optional).
+-- Records a job's result. ARGV: id, token, 1 to notify the workers, result, delay, the cause of a
+-- death or of an unsupported job, error (optional).
 -- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
 local id, token, must_notify, result = ARGV[1], ARGV[2], ARGV[3] == '1', ARGV[4]
-local cause, error = ARGV[7], ARGV[8]
+local cause, error = ARGV[6], ARGV[7]
 local record = read(id)
 
 if result == 'done' then
   if not record then
     return is_remembered('d:' .. id) and 1 or 0
   end
-elseif not record or record.token ~= token then
+  -- See `JobResult::Done`.
+  if record.token and record.token ~= token and not record.stalls then
+    return 0
+  end
+elseif not is_leased(record, token) then
   -- The job lease has already ended, and LEASES remembers how: `ended` is '=' followed by the
   -- result. If this request was resent, use `ended` to repeat the original reply.
   local ended = redis.call('HGET', LEASES, token)
@@ -34,6 +38,8 @@ local refusal = begin()
 if refusal then
   return refusal
 end
+unpark(id, record)
+record.missed_slots = result == 'no_slot' and (record.missed_slots or 0) + 1 or nil
 local reply = 1
 local has_due
 if result == 'done' then
@@ -55,8 +61,8 @@ elseif result == 'unsupported' then
   end
   redis.call('ZADD', UNSUPPORTED, position, id)
   has_due = true
-elseif result == 'handed_back' then
-  end_lease(id, record, 'handed_back')
+elseif result == 'handed_back' or result == 'no_slot' then
+  end_lease(id, record, result)
   wait(id, record, true)
   has_due = true
 else
@@ -67,8 +73,8 @@ else
     reply = 2
   else
     end_lease(id, record, result)
-    record.due, record.for_lock = now + tonumber(ARGV[5]), tonumber(ARGV[6])
-    record.error = error or (record.tried > 0 or record.stalls) and record.error or nil
+    keep_only_error_of_run(record)
+    record.due, record.error = now + tonumber(ARGV[5]), error or record.error
     wait(id, record, true)
     has_due = true
   end

@@ -2,7 +2,6 @@
 -- 1 (released), 0 (missing) or 2 (held by another claim).
 --
 -- - `stay_ms`: how long the lock stays held after this release (`hold_at_least`).
--- - `channel`: where the release is published, for subscribers outside the wait queue.
 -- - `kind` is '' or one of these, followed by its arguments:
 --   - 'force': ends all holders, if the lock still has the value `ARGV[1]`.
 --   - 'successor', value, microseconds waited, entry: adds that claim to the wait queue.
@@ -11,11 +10,11 @@
 --
 -- Otherwise `KEYS[5]` is optional, and stores when the next gap for other lock libraries is due.
 local lock, claim = read_lock(unpack(KEYS, 1, 4)), claim_of(ARGV[1])
-local stay_ms, channel, kind = tonumber(ARGV[2]), ARGV[3], ARGV[4]
+local stay_ms, kind = tonumber(ARGV[2]), ARGV[3]
 local GAP_MS, GAP_PERIOD_MS = 110, 1600
 
 claim.mode = kind ~= 'force' and claim.mode
-local has_left = leave(lock, claim)
+leave(lock, claim)
 adopt_grant(lock, claim)
 local holds = is_holder(lock, claim)
 if lock.error then
@@ -25,19 +24,19 @@ end
 local is_first_result
 if kind == 'result' then
   local cached = redis.pcall('GET', KEYS[5])
-  local stored = cached or redis.pcall('SET', KEYS[5], ARGV[5], 'PX', ARGV[6])
+  local stored = cached or redis.pcall('SET', KEYS[5], ARGV[4], 'PX', ARGV[5])
   if has_failed(stored) then
     return stored
   end
-  is_first_result = not cached or cached == ARGV[5]
+  is_first_result = not cached or cached == ARGV[4]
   -- Wake all waiters to read the result. If this frees the lock, `settle` below notifies the first.
   for i = holds and 2 or 1, #lock.entries do
     notify(lock.entries[i])
   end
 elseif kind == 'successor' then
-  local successor = claim_of(ARGV[5])
-  successor.since = select(2, now()) - ARGV[6]
-  join(lock, successor, {unpack(ARGV, 7)})
+  local successor = claim_of(ARGV[4])
+  successor.since = select(2, now()) - ARGV[5]
+  join(lock, successor, {unpack(ARGV, 6)})
 end
 
 local reply = holds and 1 or lock.value and not (claim.mode and lock.mode) and 2 or 0
@@ -75,9 +74,7 @@ if opens_gap or holds and stay_ms > 0 then
   notify(first)
 end
 
-if not settle(lock) and (holds or has_left and not lock.value) then
-  redis.pcall('PUBLISH', channel, '')
-end
+settle(lock)
 if kind == 'result' then
   return is_first_result and 1 or 0
 end

@@ -40,7 +40,6 @@ fn call(group: &str) -> NewJob {
         group: group.to_owned(),
         payload: "{}".to_owned(),
         delay: Duration::ZERO,
-        is_due: false,
         digest: None,
         max_attempts: 2,
         limit: 1_000,
@@ -52,7 +51,6 @@ fn request(tokens: &[Uuid]) -> LeaseJobsRequest {
         tokens: tokens.to_vec(),
         lease: LONG,
         worker: "worker".to_owned(),
-        upcoming: LookAhead::Soonest(10),
         worker_id: Uuid::new_v4(),
         last_checked: 0,
         check_limit: 100,
@@ -92,13 +90,7 @@ async fn settle(store: &dyn JobBackend, (id, token): (Uuid, Uuid), result: &JobR
 }
 
 fn settlement(id: Uuid, token: Uuid, result: JobResult) -> Settlement {
-    let notify = true;
-    Settlement {
-        id,
-        token,
-        result,
-        notify,
-    }
+    Settlement { id, token, result }
 }
 
 #[tokio::test]
@@ -351,13 +343,12 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
     let token = Uuid::new_v4();
     store.lease(&request(&[token]), TIMEOUT).await?;
     store.extend(&[(new.id, token)], LONG, TIMEOUT).await?;
+    store.park(new.id, token, LONG, TIMEOUT).await?;
     let waiting = JobResult::Postponed {
-        delay: LONG,
-        for_lock: true,
+        delay: Duration::ZERO,
         error: None,
     };
     store.settle(&settlement(new.id, token, waiting), TIMEOUT).await?;
-    store.make_due(new.id, TIMEOUT).await?;
     store.lease(&request(&[Uuid::nil()]), TIMEOUT).await?;
     store
         .settle(&settlement(new.id, Uuid::nil(), again(LONG)), TIMEOUT)

@@ -222,23 +222,20 @@ local function adopt_grant(lock, claim)
   end
 end
 
--- Keeps a free lock for its first waiter. Returns false if there is none.
+-- Keeps a free lock for its first waiter, if it has one.
 local function reserve(lock)
   local first = lock.entries[1]
-  if not first or first.value == GAP then
-    return false
+  if first and first.value ~= GAP then
+    redis.pcall('SET', lock.name, first.value .. RESERVED, 'PX', first.valid_until - now())
   end
-  redis.pcall('SET', lock.name, first.value .. RESERVED, 'PX', first.valid_until - now())
-  return true
 end
 
 -- Grants the lock to each entry at the front that fits, or tells it to ask. Call this after a
--- holder or a waiter has left. Returns true if a free lock was granted or reserved.
+-- holder or a waiter has left.
 local function settle(lock)
-  local was_free = not lock.value
   -- Run DEL first: a server that is out of memory accepts other writes only after a script's first
   -- write.
-  if was_free then
+  if not lock.value then
     redis.call('DEL', lock.name)
   end
   local has_room = lock.entries[1] and fits(lock, lock.entries[1])
@@ -253,6 +250,8 @@ local function settle(lock)
   if has_room then
     wake_sleepers(lock)
   end
-  return was_free and (lock.value or reserve(lock))
+  if not lock.value then
+    reserve(lock)
+  end
 end
 

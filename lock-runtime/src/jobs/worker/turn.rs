@@ -1,0 +1,156 @@
+//! [`Turn`]: takes a leased job to the start of its body, for which it needs its lock and a slot.
+
+use std::future::pending;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::super::attempt::{RunReport, Runner};
+use super::super::job_lease::JobLease;
+use super::super::ticket::Ticket;
+use super::slots::{Slot, Slots};
+use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
+use crate::backend::{BackendResult, BoxFuture};
+use crate::error::LostReason;
+use crate::key::Key;
+use crate::lease::Lease;
+use crate::lease::handle::LeaseHandle;
+use crate::manager::LockManager;
+use crate::options::CallOptions;
+use crate::sync::Mutex;
+
+/// How long a job holds its lock idle while it waits for a slot.
+const SLOT_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// The bounds of the delay after which a job comes back that had to stop waiting, before jitter.
+const RETURN_DELAY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(7_500));
+
+/// One job lease in a worker.
+pub(super) struct Turn {
+    pub(super) job: LeasedJob,
+    lease: JobLease,
+    manager: LockManager,
+    slots: Arc<Slots>,
+    /// `None` while the job waits for its lock, and after its run.
+    slot: Mutex<Option<Slot>>,
+    /// The lease of the job's lock, once the body may start.
+    lock: OnceLock<Lease>,
+}
+
+impl Turn {
+    pub(super) fn new(
+        job: LeasedJob,
+        lease: JobLease,
+        manager: LockManager,
+        slots: Arc<Slots>,
+        slot: Option<Slot>,
+    ) -> Self {
+        Self {
+            job,
+            lease,
+            manager,
+            slots,
+            slot: Mutex::new(slot),
+            lock: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn has_slot(&self) -> bool {
+        self.slot.lock().is_some()
+    }
+
+    fn free_slot(&self) {
+        let slot = self.slot.lock().take();
+        drop(slot);
+    }
+
+    async fn begin(&self, key: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
+        let (job, options) = (&self.job, options.for_job(self.job.age));
+        // The first try passes no waiter, so calls get their turns between the jobs of a backlog.
+        let (mut lock, is_parked) = match self.manager.acquire(key.clone(), &options.wait(Duration::ZERO)).await {
+            Err(error) if error.is_conflict() => (self.wait_for_lock(key, options).await?, true),
+            acquired => (acquired?, false),
+        };
+        if !self.has_slot() {
+            let Ok(Some(slot)) = timeout(SLOT_TIMEOUT, self.slots.acquire(job)).await else {
+                drop(lock.release());
+                return Err(RunReport::Returned(JobResult::NoSlot));
+            };
+            *self.slot.lock() = Some(slot);
+        }
+        // The job lease must be valid while the lock is held. Otherwise the job may have been
+        // cancelled, or another worker may have run it and its successor.
+        let may_be_gone = is_parked || !self.lease.is_fresh();
+        // The server must also learn of a start that counts as an attempt, or that ends coalescing.
+        if (may_be_gone || job.is_suspect || job.coalesces) && !self.lease.start().await? {
+            drop(lock.release());
+            return Err(self.returned());
+        }
+        self.lock.get_or_init(|| lock.lease().clone());
+        Ok(lock)
+    }
+
+    /// Parks the job, and waits as a call with `"retry"` does.
+    async fn wait_for_lock(&self, key: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
+        // A busy worker might never have a slot at the moment when a busy lock is granted. So a job
+        // that has missed one keeps its slot at first, and twice as long after each miss.
+        let free_slot = async {
+            if let Some(doublings) = self.job.missed_slots.checked_sub(1) {
+                sleep(Duration::from_secs(2_u64.saturating_pow(doublings))).await;
+            }
+            self.free_slot();
+            pending().await
+        };
+        // All branches are cancel safe.
+        tokio::select! {
+            biased;
+            never = free_slot => never,
+            recalled = self.lease.park() => Err(recalled.map_or_else(RunReport::from, |()| self.returned())),
+            lock = self.manager.acquire(key, &options.wait_forever()) => Ok(lock?),
+        }
+    }
+
+    fn returned(&self) -> RunReport {
+        if self.lease.is_worker_stopping() {
+            return RunReport::Returned(JobResult::HandedBack);
+        }
+        let delay = with_jitter((self.job.age / 4).clamp(RETURN_DELAY.0, RETURN_DELAY.1));
+        RunReport::Returned(JobResult::Postponed { delay, error: None })
+    }
+
+    /// Returns true if the manager's shutdown has stopped the body.
+    pub(super) fn was_shut_down(&self) -> bool {
+        self.lock.get().and_then(|lock| lock.inner().recorded_loss()) == Some(LostReason::Shutdown)
+    }
+
+    /// Stores the result. The slot is free as soon as that is on its way, so that the worker's next
+    /// poll shares the round trip.
+    pub(super) async fn settle(&self, result: JobResult) -> BackendResult<SettleReply> {
+        // The other workers need not hear of the key's next job if that poll will lease it.
+        let polls_next = self.has_slot() && !self.slots.are_awaited() && !self.lease.is_worker_stopping();
+        let notify = !(polls_next && result == JobResult::Done);
+        let reply = self.lease.settle(result, notify);
+        self.free_slot();
+        reply.await
+    }
+}
+
+impl Runner for Turn {
+    fn ticket(&self) -> Ticket {
+        Ticket(self.job.id)
+    }
+
+    fn acquire(&self, key: Key, options: CallOptions) -> BoxFuture<'_, Result<LeaseHandle, RunReport>> {
+        Box::pin(self.begin(key, options))
+    }
+
+    fn record_success(&self) {
+        self.lease.record_success();
+    }
+}
+
+/// Lengthens `delay` randomly, to spread out the retries of jobs.
+pub(super) fn with_jitter(delay: Duration) -> Duration {
+    delay.mul_f64(1.0 + fastrand::f64())
+}

@@ -1,0 +1,131 @@
+//! A job that waits for its lock takes no slot, is not running, and does not starve.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::LockManager;
+use lock_runtime::jobs::{Cancellation, JobState};
+use lock_tests::common::{LONG, can_acquire};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, poll_until};
+use tokio::time::{sleep, timeout};
+
+use crate::support::{Action, Shop, WorkerTask, counts, get_job, hold, key, ms, until_done, until_postponed};
+
+#[tokio::test]
+async fn jobs_of_held_keys_delay_no_job_of_free_key() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let _import = fixture
+            .another_manager()
+            .lock_all((0..30).map(key))
+            .acquire()
+            .await
+            .unwrap();
+        join_all((0..30).map(|order| shop.enqueue(order, "held", Action::Succeed))).await;
+        let free = shop.enqueue_free(99, "free", Action::Succeed).await;
+        let worker = WorkerTask::start(shop.worker(locks).concurrency(2));
+        until_done(locks, free).await;
+        // Waiting jobs do not use the grace period.
+        worker.stop().await;
+        assert_eq!(counts(locks).await, [30, 0, 0, 0]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn job_that_is_cancelled_while_it_waits_never_starts() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let (worker, guard) = (shop.work(locks), hold(fixture.another_manager(), 7).await);
+        let first = shop.enqueue(7, "cancelled", Action::Succeed).await;
+        let second = shop.enqueue(7, "second", Action::Succeed).await;
+        until_postponed(locks, first).await;
+        assert_eq!(get_job(locks, first).await.state(), JobState::Due);
+        assert_eq!(locks.queue().cancel(first).await.unwrap(), Cancellation::Cancelled);
+        guard.release().await.unwrap();
+        until_done(locks, second).await;
+        worker.stop().await;
+        assert_eq!(shop.started(), ["second"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn full_worker_gives_back_lock_and_job() {
+    each_backend(async |fixture| {
+        let (locks, other, shop) = (
+            fixture.manager(),
+            fixture.another_manager(),
+            Shop::new(fixture.manager()),
+        );
+        let (full, guard) = (
+            WorkerTask::start(shop.worker(locks).concurrency(1)),
+            hold(other, 7).await,
+        );
+        let ticket = shop.enqueue(7, "waits", Action::Succeed).await;
+        until_postponed(locks, ticket).await;
+        shop.enqueue_free(8, "fills", Action::Hang).await;
+        shop.until_running(1).await;
+        guard.release().await.unwrap();
+        eventually("the lock is free", TIMEOUT, async || can_acquire(other, &key(7)).await).await;
+        assert_eq!(shop.started(), ["fills"]);
+        let idle = shop.work(other);
+        until_done(locks, ticket).await;
+        idle.stop().await;
+        full.abort().await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_runs_although_its_worker_and_its_lock_are_always_busy() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    // The slot is free only in the middle of a caller's turn.
+    let take_turns = async |_| loop {
+        locks.lock(key(7)).wait_forever().run(sleep(ms(40_000))).await.unwrap();
+    };
+    poll_until(join_all((0..2).map(take_turns)), async {
+        sleep(ms(1_000)).await;
+        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+        shop.enqueue_free(8, "first", Action::Sleep { ms: 5_000 }).await;
+        for _ in 0..100 {
+            shop.enqueue_free(8, "fills", Action::Sleep { ms: 40_350 }).await;
+        }
+        let _worker = WorkerTask::start(shop.worker(&locks).concurrency(1));
+        timeout(LONG, locks.queue().wait(ticket)).await.unwrap().unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_above_limit_take_turns_in_waiting() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    let guards = join_all((0..1_020).map(|order| hold(&locks, order))).await;
+    join_all((0..1_020).map(|order| shop.enqueue(order, "job", Action::Succeed))).await;
+    let _worker = shop.work(&locks);
+    sleep(ms(100)).await;
+    assert_eq!(counts(&locks).await, [1_000, 20, 0, 0]);
+    sleep(ms(2_000)).await;
+    drop(guards);
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(shop.finished().len(), 1_020);
+}
+
+#[tokio::test]
+async fn full_redis_drains() {
+    let fixture = Fixture::redis().await;
+    let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+    let guard = hold(fixture.another_manager(), 7).await;
+    let held = shop.enqueue(7, "held", Action::Succeed).await;
+    let free = shop.enqueue_free(8, "free", Action::Succeed).await;
+    fixture.server().unwrap().cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    // The worker's process starts while the server is full.
+    let worker = shop.work(&fixture.builder().connect().await.unwrap());
+    until_done(locks, free).await;
+    until_postponed(locks, held).await;
+    guard.release().await.unwrap();
+    until_done(locks, held).await;
+    worker.stop().await;
+}
