@@ -201,7 +201,9 @@ mod tests {
         let next = |now| calendar.around(now).unwrap().1;
         let ticks = std::iter::successors(Some(next(start)), |tick| Some(next(*tick)));
         let text = |tick: u64| {
-            for now in (tick..next(tick)).step_by(600_000).chain([tick + 999, next(tick) - 1]) {
+            // Every ten minutes, or less often if the next time is weeks away.
+            let step = ((next(tick) - tick) / 500).max(600_000).try_into().unwrap();
+            for now in (tick..next(tick)).step_by(step).chain([tick + 999, next(tick) - 1]) {
                 assert_eq!(calendar.around(now), Some((tick, next(tick))), "{expression} at {now}");
             }
             Timestamp::from_millisecond(tick.try_into().unwrap())
