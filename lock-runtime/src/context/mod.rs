@@ -5,6 +5,7 @@ pub(crate) mod warnings;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -16,7 +17,7 @@ use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::outage_log::Outage;
 use crate::context::warnings::Warnings;
-use crate::error::LockError;
+use crate::error::{LockError, LostReason};
 use crate::holder::{LongHold, OpenTie, StoredLock, permits_of, token_of};
 use crate::key::{Key, Keys, RESERVED_PREFIX};
 use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions, StoppedBy};
@@ -67,6 +68,9 @@ pub(crate) struct ManagerContext {
     logged_ties: Mutex<HashMap<String, BootInstant>>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
+    /// True once a shutdown has refused a call of the application. A job or a tick may have spawned
+    /// that call, and then fails because of the shutdown.
+    pub(crate) has_refused_call: AtomicBool,
     /// Counts the leases that are not yet lost or released, which a shutdown's grace period waits
     /// for. Closed when a shutdown begins.
     pub(crate) held_leases: TaskTracker,
@@ -100,6 +104,7 @@ impl ManagerContext {
             cancelled_bodies: Mutex::default(),
             logged_ties: Mutex::default(),
             shutdown_started: CancellationToken::new(),
+            has_refused_call: AtomicBool::new(false),
             held_leases: TaskTracker::new(),
         }
     }
@@ -111,6 +116,12 @@ impl ManagerContext {
             Caller::Outside => self.held_leases.is_closed(),
             Caller::InBody => self.tasks.is_closed(),
         }
+    }
+
+    /// Returns true if a shutdown may be the cause of a run's error or panic, so that the run uses
+    /// no attempt. `lost` is why its lease was lost.
+    pub(crate) fn may_have_stopped_run(&self, lost: Option<LostReason>) -> bool {
+        lost == Some(LostReason::Shutdown) || self.has_refused_call.load(Ordering::Acquire)
     }
 
     /// Returns the longest time that a call may wait for one request and its retries.

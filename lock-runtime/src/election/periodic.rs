@@ -23,7 +23,7 @@ use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::Deadline;
 use crate::context::warnings::Warning;
 use crate::duration::millis;
-use crate::error::{LockError, LostReason, storable};
+use crate::error::{LockError, storable};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{self, run_while_held};
@@ -240,8 +240,7 @@ where
         };
         match (counted, outcome) {
             (_, Some(Ok(()))) => schedule.record_success(attempt.tick_ms, handle).await,
-            // The shutdown may be the cause of an error or a panic.
-            _ if lost == Some(LostReason::Shutdown) => {
+            _ if context.may_have_stopped_run(lost) => {
                 (attempt.count, attempt.state) = (attempt.count - 1, AttemptState::Failed);
                 schedule.record_end(attempt, handle).await;
             }

@@ -11,6 +11,7 @@ use std::fmt;
 use std::future::{Future, ready};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ use crate::lease::reentrancy::{self, SurroundingLease};
 use crate::lease::release::Until;
 use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
-use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions};
+use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions, StoppedBy};
 use crate::shield::scope;
 use crate::sync::Mutex;
 use crate::telemetry;
@@ -451,6 +452,9 @@ impl ManagerInner {
             }
             Ok(Acquisition::Cached(_)) => metrics.discard(),
             Err(error) => {
+                if matches!(error, LockError::ShutDown { .. }) && options.lease.stopped_by == StoppedBy::Caller {
+                    self.context.has_refused_call.store(true, Ordering::Release);
+                }
                 metrics.finish(Err(error));
                 telemetry::conflict(error, self.context.redact_keys);
             }

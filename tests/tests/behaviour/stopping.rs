@@ -283,3 +283,26 @@ async fn closure_is_told_when_its_leader_returns() {
     assert_eq!(leader.await.unwrap().await.unwrap(), LostReason::Shutdown);
     assert!(!held(&locks, "leader").await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn failure_during_grace_uses_attempt_unless_shutdown_has_refused_call() {
+    for (spawns_call, expected_runs) in [(false, 1), (true, 2)] {
+        let (fixture, runs) = (Fixture::memory().await, Count::default());
+        for locks in [fixture.manager(), fixture.another_manager()] {
+            let schedule = locks.lock("sweep").attempts(1).every(DECADES, async |_| {
+                runs.add();
+                tokio::time::sleep(ms(200)).await;
+                if spawns_call {
+                    spawn(locks.lock("inner").run(async {})).await.unwrap()?;
+                }
+                Err::<(), _>(LockError::unavailable("its own error"))
+            });
+            let shutdown = async {
+                tokio::time::sleep(ms(100)).await;
+                locks.shutdown(LONG).await;
+            };
+            tokio::join!(schedule, shutdown).0.unwrap();
+        }
+        assert_eq!(runs.get(), expected_runs);
+    }
+}

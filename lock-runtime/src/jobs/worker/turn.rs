@@ -12,7 +12,6 @@ use super::super::ticket::Ticket;
 use super::slots::{Slot, Slots};
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::backend::{BackendResult, BoxFuture};
-use crate::error::LostReason;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
@@ -119,9 +118,10 @@ impl Turn {
         RunReport::Returned(JobResult::Postponed { delay, error: None })
     }
 
-    /// Returns true if the manager's shutdown has stopped the body.
+    /// Returns true if the manager's shutdown may have stopped the body.
     pub(super) fn was_shut_down(&self) -> bool {
-        self.lock.get().and_then(|lock| lock.inner().recorded_loss()) == Some(LostReason::Shutdown)
+        let lost = self.lock.get().and_then(|lock| lock.inner().recorded_loss());
+        self.manager.0.context.may_have_stopped_run(lost)
     }
 
     /// Stores the result. The slot is free as soon as that is on its way, so that the worker's next
