@@ -537,8 +537,10 @@ impl<'a> AcquireCall<'a> {
             return Err(self.conflict(Some(holder)));
         }
         let reason = "the server has not confirmed this process's earlier release of the lock; try again shortly";
+        let is_new = self.own_releases.is_newer_than(timing.sent.minus(self.reply_grace()));
         match self.limits.after_own_release(timing, self.reply_grace()) {
             AfterFailure::ReturnConflict => Err(self.conflict(Some(holder))),
+            AfterFailure::ReturnFailure if is_new => Err(self.conflict(Some(holder))),
             next => self.retry_or_return(next, BackendError::transient(reason)),
         }
     }
@@ -562,7 +564,6 @@ impl<'a> AcquireCall<'a> {
         })?;
         self.position = None;
         self.replace_claim()?;
-        self.own_releases.record_failure();
         let next = self.limits.after_failure(failure.kind, timing, self.now());
         self.retry_or_return(next, failure)
     }

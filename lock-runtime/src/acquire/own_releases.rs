@@ -6,20 +6,21 @@
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::Refusal;
+use crate::background::clock::BootInstant;
 use crate::holder::token_of;
 use crate::key::Keys;
 use crate::lease::active_leases::ActiveLeases;
 
-/// The releases that one call may meet. They are limited, so that a stream of new ones cannot keep
-/// the call from giving up.
+/// The releases that one call may meet.
 #[derive(Default)]
 pub(super) struct OwnReleases {
     /// The releases of the call's keys that began before the call, and were still in flight at its
     /// last request. A refusal need not name them: it may name only the oldest of several holders.
     in_flight: Vec<CancellationToken>,
-    /// The owner token of the first claim that has refused the call after it was released. Such a
-    /// claim is left by a cancelled or failed request, and the backend retries its release.
-    abandoned: Option<String>,
+    /// The owner token of the last claim that has refused the call after it was released, and since
+    /// when. Such a claim is left by a cancelled or failed request, and the backend retries its
+    /// release.
+    abandoned: Option<(String, BootInstant)>,
 }
 
 impl OwnReleases {
@@ -34,16 +35,20 @@ impl OwnReleases {
         self.in_flight.retain(|release| !release.is_cancelled());
     }
 
-    /// The call's own request may have left another claim.
-    pub(super) fn record_failure(&mut self) {
-        self.abandoned = None;
+    /// Returns true if the last abandoned claim appeared after `time`, so its release is not late yet.
+    pub(super) fn is_newer_than(&self, time: BootInstant) -> bool {
+        self.abandoned.as_ref().is_some_and(|(_, since)| *since > time)
     }
 
     pub(super) fn may_explain(&mut self, refusal: &Refusal, leases: &ActiveLeases) -> bool {
         let is_released = |value: &str| leases.context.capabilities.releases.is_released(value.as_bytes());
         let holders = || refusal.holders.iter().map(|holder| holder.value.as_str());
         let abandoned = holders().next().filter(|_| holders().all(is_released)).map(token_of);
-        !self.in_flight.is_empty()
-            || abandoned.is_some_and(|token| self.abandoned.get_or_insert_with(|| token.to_owned()) == token)
+        if let Some(token) = abandoned
+            && self.abandoned.as_ref().is_none_or(|(last, _)| last != token)
+        {
+            self.abandoned = Some((token.to_owned(), leases.background.clock.now()));
+        }
+        abandoned.is_some() || !self.in_flight.is_empty()
     }
 }

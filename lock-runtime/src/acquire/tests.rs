@@ -429,7 +429,8 @@ async fn final_split_vote_is_conflict_if_lock_was_seen_held() {
 
 #[tokio::test(start_paused = true)]
 async fn split_votes_are_retried_for_whole_wait() {
-    for (options, limit) in [(CallOptions::retry(), 35_000), (CallOptions::skip(), 10_000)] {
+    // After its wait, a call still allows 700 ms for a release of its own manager.
+    for (options, limit) in [(CallOptions::retry(), 35_700), (CallOptions::skip(), 10_000)] {
         let splits = (0..1_000).map(|_| (AT_ONCE, failed(BackendErrorKind::Split, Applied::Unknown)));
         let (outcome, took, _) = call(MockBackend::default().acquires(splits), &options).await;
         assert!(outcome.unwrap_err().is_unavailable());
@@ -455,6 +456,21 @@ async fn refused_call_asks_again_until_own_release_has_ended() {
         let error = acquire(&manager, &options).await.err().unwrap();
         assert_eq!((error.is_unavailable(), error.is_conflict()), (is_outage, !is_outage));
         assert!(ends.contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn split_vote_during_own_release_is_retried() {
+    use crate::backend::{Applied, BackendError, BackendErrorKind};
+
+    for options in [CallOptions::skip(), waiting(ms(5))] {
+        let split = BackendError::new(BackendErrorKind::Split, Applied::No, "split");
+        let (_backend, manager) = MockBackend::default()
+            .acquires([Ok(BUSY), Err(split), Ok(granted())].map(|reply| (ms(10), reply)))
+            .releases([(ms(15), Ok(Released::Done))])
+            .manager();
+        drop(holding(&manager, &options));
+        assert!(acquire(&manager, &options).await.is_ok());
     }
 }
 

@@ -141,8 +141,15 @@ impl TimeLimits {
     fn after_split_vote(&mut self, timing: Timing, now: BootInstant) -> AfterFailure {
         // Report a conflict only if the call has seen a holder. Otherwise all competing calls could
         // report one although none of them got the lock.
-        if self.was_refused && timing.replied >= self.deadline {
-            return AfterFailure::ReturnConflict;
+        if self.wait.holder.is_some() && timing.replied >= self.deadline {
+            if self.was_refused && !self.waits_for_own_release() {
+                return AfterFailure::ReturnConflict;
+            }
+            // A release that has reached only some of the servers splits the votes too.
+            return match self.after_own_release(timing, Duration::MAX) {
+                AfterFailure::ReturnConflict if !self.was_refused => AfterFailure::ReturnFailure,
+                next => next,
+            };
         }
         // A split can last for a whole lease, if one of the holder's votes is on a server that is
         // down. So a call that waits for a holder does not count it as an outage.
