@@ -431,8 +431,8 @@ impl CallOptions {
 
 impl ResolvedOptions {
     /// Returns true if the call may poll less often than a position in a wait queue usually needs.
-    pub(crate) const fn is_patient(&self) -> bool {
-        self.lease.is_leader || self.job_age.is_some()
+    pub(crate) fn is_patient(&self) -> bool {
+        (self.lease.is_leader && self.backoff.1 > DEFAULT_BACKOFF.1) || self.job_age.is_some()
     }
 
     /// Validates the options and fills in the manager's defaults.

@@ -49,21 +49,30 @@ async fn standby_takes_over_from_behind_dead_standby() {
             return;
         }
         let locks = fixture.builder().connect().await.unwrap();
-        let leader = locks.lock("leader").ttl(LONG).acquire().await.unwrap();
-        // Without renewal, a release only reserves the lock for it.
-        let dead = fixture
-            .another_manager()
-            .lock("leader")
-            .never_renew()
-            .backoff(LONG, LONG);
-        let mut dead = Box::pin(dead.lead(|_| async {}));
-        poll_until(&mut dead, until_waited_for(&locks, "leader")).await;
-        let standby = standby(fixture.manager());
-        let both_wait = async || locks.inspect("leader").await.unwrap().unwrap().waiters() == 2;
-        eventually("both wait", TIMEOUT, both_wait).await;
-        sleep(ms(200)).await;
-        leader.release().await.unwrap();
-        assert!(soon("the takeover", standby.changed()).await);
+        for min_hold in [ms(1), ms(2_000)] {
+            let leader = locks
+                .lock("leader")
+                .ttl(LONG)
+                .hold_at_least(min_hold)
+                .acquire()
+                .await
+                .unwrap();
+            // Without renewal, a release only reserves the lock for it.
+            let dead = fixture
+                .another_manager()
+                .lock("leader")
+                .never_renew()
+                .backoff(LONG, LONG);
+            let mut dead = Box::pin(dead.lead(|_| async {}));
+            poll_until(&mut dead, until_waited_for(&locks, "leader")).await;
+            let standby = standby(fixture.manager());
+            let both_wait = async || locks.inspect("leader").await.unwrap().unwrap().waiters() == 2;
+            eventually("both wait", TIMEOUT, both_wait).await;
+            sleep(ms(200)).await;
+            leader.release().await.unwrap();
+            assert!(soon("the takeover", standby.changed()).await);
+            standby.resign().await;
+        }
     })
     .await;
 }

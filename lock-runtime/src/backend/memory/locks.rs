@@ -214,11 +214,10 @@ impl LockTable {
                     valid_until: now.plus(POSITION_TTL),
                 });
             }
-            // With `hold_at_least`, the first waiter must learn when the lock will be free.
-            let first = lock.waiting.first().filter(|_| release.after != AfterRelease::Nothing);
-            if let Some(token) = first.map(|first| first.value.token.to_string()) {
-                state.notify(&token);
-            }
+            // With `hold_at_least`, the waiters must learn when the lock will be free.
+            let told = lock.waiting.iter().filter(|_| release.after != AfterRelease::Nothing);
+            let tokens: Vec<_> = told.map(|entry| entry.value.token.to_string()).collect();
+            tokens.iter().for_each(|token| state.notify(token));
             state.settle(claim.name(), now);
             released
         })

@@ -204,7 +204,8 @@ impl RedisBackend {
             .arg((arrival, only_key, queue.only_looks))
             .arg((
                 millis(queue.position_ttl + queue.sleep),
-                millis(queue.grant_ttl),
+                // Without a grant, only `is_asleep` in the script reads this.
+                millis(if grants { queue.grant_ttl } else { queue.position_ttl }),
                 queue.fences * u64::from(grants),
             ))
             .arg((queue.calls, queue.request_number, &self.0.subscriptions.granted_channel))

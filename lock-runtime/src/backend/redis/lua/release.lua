@@ -69,9 +69,10 @@ end
 if opens_gap then
   join(lock, {value = GAP, token = GAP, since = 0}, {GAP_MS, '0', '0', '0', '0', ''})
 end
--- The first waiter must learn when the lock will be free.
+-- The first waiter, and those that poll rarely, must learn when the lock will be free.
 if opens_gap or holds and stay_ms > 0 then
   notify(first)
+  wake_sleepers(lock)
 end
 
 settle(lock)
