@@ -11,8 +11,6 @@ use crate::background::runtime::Deadline;
 use crate::builder::LockManagerBuilder;
 use crate::context::host;
 use crate::duration::{millis, system_time};
-use crate::election::periodic::{RETENTION, Ticks};
-use crate::election::records::{AttemptState, Records};
 use crate::error::LockError;
 use crate::holder::Holder;
 pub use crate::holder::{LongHold, OpenTie};
@@ -20,6 +18,8 @@ use crate::jobs::{Job, Queue};
 use crate::key::Key;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 pub use crate::once::record::CachedResult;
+use crate::schedule::periodic::{RETENTION, Ticks};
+use crate::schedule::records::{AttemptState, Records};
 
 /// The prefix of the keys under which this library stores its own data.
 pub const RESERVED_PREFIX: &str = crate::key::RESERVED_PREFIX;

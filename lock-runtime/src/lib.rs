@@ -65,6 +65,7 @@ mod backend;
 )]
 mod background;
 mod call;
+mod candidate;
 mod context;
 mod duration;
 mod election;
@@ -87,6 +88,7 @@ mod lease;
 mod once;
 mod options;
 mod response;
+mod schedule;
 mod shield;
 pub mod store;
 mod sync;

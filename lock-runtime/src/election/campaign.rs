@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 use tracing::instrument::WithSubscriber;
 
-use super::candidate::{Candidate, until_shutdown};
+use crate::candidate::{Candidate, until_shutdown};
 use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::fence::Fence;

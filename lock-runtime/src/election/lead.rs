@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use super::candidate::{Candidate, until_shutdown};
+use crate::candidate::{Candidate, until_shutdown};
 use crate::error::LockError;
 use crate::lease::{Lease, run};
 use crate::request::LockRequest;

@@ -1,10 +1,4 @@
-//! Work that every replica starts and one replica does: leader election (`lead` and `campaign`) and
-//! periodic jobs (`every` and `cron`).
+//! Leader election: `lead` and `campaign`.
 
 pub(crate) mod campaign;
-mod candidate;
-#[cfg(feature = "cron")]
-mod cron;
 mod lead;
-pub(crate) mod periodic;
-pub(crate) mod records;

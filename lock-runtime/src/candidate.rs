@@ -21,9 +21,9 @@ use crate::telemetry;
 /// `LockError::Unavailable`.
 const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-pub(super) struct Candidate {
+pub(crate) struct Candidate {
     manager: LockManager,
-    pub(super) background: Arc<BackgroundRuntime>,
+    pub(crate) background: Arc<BackgroundRuntime>,
     /// The keys without the namespace.
     keys: Keys,
     delays: JitteredBackoff,
@@ -32,7 +32,7 @@ pub(super) struct Candidate {
 impl Candidate {
     /// Creates a candidate. Fails for an invalid key or option, so that the caller learns of the
     /// mistake before any request is sent.
-    pub(super) fn new(manager: LockManager, keys: Keys, options: &CallOptions) -> Result<Self, LockError> {
+    pub(crate) fn new(manager: LockManager, keys: Keys, options: &CallOptions) -> Result<Self, LockError> {
         keys.check()?;
         manager.0.context.capabilities.check_key_count(&keys)?;
         manager.0.context.resolve_options(options, keys.first())?;
@@ -44,18 +44,18 @@ impl Candidate {
         })
     }
 
-    pub(super) fn context(&self) -> &Arc<ManagerContext> {
+    pub(crate) fn context(&self) -> &Arc<ManagerContext> {
         &self.manager.0.context
     }
 
-    pub(super) fn key(&self) -> &Key {
+    pub(crate) fn key(&self) -> &Key {
         self.keys.first()
     }
 
     /// Acquires the lock, and retries for as long as the backend is unavailable. That includes a
     /// refused login or a missing permission, so this replica recovers without a restart once an
     /// operator fixes the problem. Cancel safe.
-    pub(super) async fn acquire(&mut self, options: &CallOptions) -> Result<LeaseHandle, LockError> {
+    pub(crate) async fn acquire(&mut self, options: &CallOptions) -> Result<LeaseHandle, LockError> {
         loop {
             match self.manager.acquire(self.keys.clone(), options).await {
                 Err(LockError::Unavailable { reason, .. }) => self.back_off(&reason).await,
@@ -65,7 +65,7 @@ impl Candidate {
     }
 
     /// Logs a failed request with rate limiting, and waits before the next one.
-    pub(super) async fn back_off(&mut self, reason: &str) {
+    pub(crate) async fn back_off(&mut self, reason: &str) {
         if let Some(suppressed) = self.context().warnings.admit(Warning::CandidateRefused) {
             telemetry::candidate_refused(self.key(), self.context().redact_keys, reason, suppressed);
         }
@@ -74,7 +74,7 @@ impl Candidate {
 }
 
 /// Returns the output of `future`, or `None` as soon as a shutdown begins.
-pub(super) async fn until_shutdown<F: Future>(context: &ManagerContext, future: F) -> Option<F::Output> {
+pub(crate) async fn until_shutdown<F: Future>(context: &ManagerContext, future: F) -> Option<F::Output> {
     tokio::select! {
         biased;
         () = unconstrained(context.shutdown_started.cancelled()) => None,

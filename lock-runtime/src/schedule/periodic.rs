@@ -15,12 +15,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
-use super::candidate::{Candidate, until_shutdown};
 use super::records::{Attempt, AttemptState, Records};
 use crate::backend::{BackendResult, NewRecord, REPLY_TIMEOUT, Record, RecordKind, ScheduleBackend, retry_transient};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::Deadline;
+use crate::candidate::{Candidate, until_shutdown};
 use crate::context::warnings::Warning;
 use crate::duration::millis;
 use crate::error::{LockError, storable};

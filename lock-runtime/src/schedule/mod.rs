@@ -1,0 +1,7 @@
+//! Periodic jobs (`every` and `cron`), which every replica starts and one replica runs at each
+//! tick.
+
+#[cfg(feature = "cron")]
+mod cron;
+pub(crate) mod periodic;
+pub(crate) mod records;
