@@ -59,7 +59,7 @@ const PAYMENTS: &[&str] = &[
 const PGPOOL: &[&str] = &[
     "examples/accounts/tests/pgpool.rs",
     "lock-runtime/src/backend/postgres",
-    "lock-runtime/src/jobs/prepared_job.rs",
+    "lock-runtime/src/jobs/enqueue/prepared_job.rs",
     "lock-runtime/src/transaction",
 ];
 

@@ -39,13 +39,18 @@ fn each_layer_imports_only_lower_layers() {
 }
 
 #[test]
-fn macro_acquire_lease_and_background_modules_have_no_import_cycle() {
-    for (folder, prefix) in [
-        ("lock-macros/src", &[][..]),
-        ("lock-runtime/src/acquire", &["acquire".to_owned()]),
-        ("lock-runtime/src/lease", &["lease".to_owned()]),
-        ("lock-runtime/src/background", &["background".to_owned()]),
-    ] {
+fn modules_of_folder_have_no_import_cycle() {
+    let modules = [
+        "acquire",
+        "lease",
+        "background",
+        "jobs",
+        "jobs/declare",
+        "jobs/enqueue",
+        "jobs/worker",
+    ];
+    let folders = modules.map(|module| (format!("lock-runtime/src/{module}"), segments(module, "/")));
+    for (folder, prefix) in folders.iter().chain([&("lock-macros/src".to_owned(), Vec::new())]) {
         // A capitalized name is a type in the folder's `mod.rs`.
         let name = |path: &[String]| match path.get(prefix.len()) {
             Some(name) if name.starts_with(char::is_lowercase) => name.clone(),
@@ -55,7 +60,9 @@ fn macro_acquire_lease_and_background_modules_have_no_import_cycle() {
         for file in sources(folder) {
             let own = name(&file.module);
             let imported = file.imports.iter().filter(|import| import.path.starts_with(prefix));
-            let others = imported.map(|import| name(&import.path)).filter(|name| *name != own);
+            let others = imported
+                .map(|import| name(&import.path))
+                .filter(|name| *name != own && name != "tests");
             imports.entry(own.clone()).or_default().extend(others);
         }
         assert!(imports.len() > 3, "{folder}: nothing was read");

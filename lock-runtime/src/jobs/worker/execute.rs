@@ -8,15 +8,15 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tracing::{Instrument, Span};
 
-use super::super::attempt::{JobRun, RunReport};
-use super::super::job::FailureReason;
-use super::super::payload::{Payload, Undecodable};
-use super::super::registry::Functions;
-use super::super::telemetry;
-use super::super::worker_state::WorkerState;
+use super::telemetry;
 use super::turn::{Turn, with_jitter};
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
 use crate::error::{LockError, LostReason, panic_message, storable};
+use crate::jobs::declare::payload::{Payload, Undecodable};
+use crate::jobs::declare::registry::Functions;
+use crate::jobs::declare::run::{JobRun, RunReport};
+use crate::jobs::declare::state::WorkerState;
+use crate::jobs::failure_reason::FailureReason;
 use crate::manager::LockManager;
 use crate::sync::Mutex;
 

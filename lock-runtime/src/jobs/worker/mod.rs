@@ -1,8 +1,10 @@
 //! The worker: runs jobs, each under its lock, until it is stopped.
 
 mod execute;
+mod job_lease;
 mod poll;
 mod slots;
+mod telemetry;
 mod turn;
 
 use std::any::Any;
@@ -13,11 +15,10 @@ use std::time::Duration;
 
 use self::execute::WorkerContext;
 use self::poll::Settings;
-use super::client::JobClient;
-use super::registry::Functions;
-use super::telemetry;
-use super::worker_state::WorkerState;
 use crate::error::LockError;
+use crate::jobs::client::JobClient;
+use crate::jobs::declare::registry::Functions;
+use crate::jobs::declare::state::WorkerState;
 use crate::manager::LockManager;
 use crate::options::MAX_DURATION;
 use crate::sync::Mutex;

@@ -12,17 +12,17 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
-use super::super::client::{CALLER_TIMEOUT, JobClient};
-use super::super::job_lease::{JobLease, JobLeases};
-use super::super::telemetry;
 use super::execute::{WorkerContext, run_job};
+use super::job_lease::{JobLease, JobLeases};
 use super::slots::{Reserved, Slots};
+use super::telemetry;
 use super::turn::Turn;
 use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, UnsupportedJob};
 use crate::backend::{BackendResult, BoxFuture, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
+use crate::jobs::client::{CALLER_TIMEOUT, JobClient};
 
 /// The maximum number of jobs that one poll leases. It is small, because the server cannot run
 /// other requests during a poll. The Redis backend enforces the same limit.

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::super::attempt::{RunReport, Runner};
-use super::super::job_lease::JobLease;
-use super::super::ticket::Ticket;
+use super::job_lease::JobLease;
 use super::slots::{Slot, Slots};
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::backend::{BackendResult, BoxFuture};
+use crate::jobs::declare::run::{RunReport, Runner};
+use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;

@@ -5,12 +5,13 @@ use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::time::Duration;
 
-use super::arguments::Arguments;
-use super::attempt::{JobRun, RunReport};
-use super::captured_call::{self, CapturedCall};
-use super::registry::Function;
-use super::return_type::QueueReturns;
-use super::{Ticket, enqueue};
+use super::declare::arguments::Arguments;
+use super::declare::registry::Function;
+use super::declare::return_type::QueueReturns;
+use super::declare::run::{JobRun, RunReport};
+use super::enqueue::captured_call::{self, CapturedCall};
+use super::enqueue::request::{after_conflict, no_unfinished_jobs};
+use super::ticket::Ticket;
 use crate::call::annotated::{BodyOutcome, Call};
 use crate::call::key_template::ManagerRef;
 use crate::call::return_type::Returns;
@@ -116,7 +117,7 @@ impl<R> JobCall<R> {
         let manager = self.manager.clone().or_else(LockManager::current);
         // If the call has no manager or no key, the acquire below reports that error.
         let precondition = match manager.zip(self.inner.requested_key().cloned()) {
-            Some((manager, key)) => Some(enqueue::no_unfinished_jobs(&manager, key)?),
+            Some((manager, key)) => Some(no_unfinished_jobs(&manager, key)?),
             None => None,
         };
         match self.inner.acquire(precondition).await {
@@ -172,7 +173,7 @@ impl<R> JobCall<R> {
             // Nobody reads this output.
             return BodyOutcome::Refused((self.returns.queued)(Ticket::random()));
         }
-        let stored = Box::pin(enqueue::after_conflict(call)).await;
+        let stored = Box::pin(after_conflict(call)).await;
         BodyOutcome::Refused(match stored {
             Ok(ticket) => (self.returns.queued)(ticket),
             Err(error) => (self.returns.refused)(error),

@@ -6,10 +6,10 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use super::arguments::Arguments;
-use super::registry::Function;
 use crate::call::annotated::CAPTURING;
 use crate::error::LockError;
+use crate::jobs::declare::arguments::Arguments;
+use crate::jobs::declare::registry::Function;
 use crate::key::Key;
 use crate::manager::LockManager;
 
@@ -19,18 +19,18 @@ tokio::task_local! {
 }
 
 /// Everything that a job is made of.
-pub(super) struct CapturedCall {
+pub(crate) struct CapturedCall {
     /// The attribute's `manager`, if it has one.
-    pub(super) manager: Option<LockManager>,
-    pub(super) key: Key,
-    pub(super) function: &'static Function,
-    pub(super) delay: Duration,
-    pub(super) arguments: Arguments,
+    pub(crate) manager: Option<LockManager>,
+    pub(crate) key: Key,
+    pub(crate) function: &'static Function,
+    pub(crate) delay: Duration,
+    pub(crate) arguments: Arguments,
 }
 
 impl CapturedCall {
     /// Returns the attribute's manager, or else the installed one.
-    pub(super) fn take_manager(&mut self) -> Result<LockManager, LockError> {
+    pub(crate) fn take_manager(&mut self) -> Result<LockManager, LockError> {
         let manager = self.manager.take().or_else(LockManager::current);
         let key = Some(self.key.clone());
         manager.ok_or(LockError::NoManager { key })
@@ -38,7 +38,7 @@ impl CapturedCall {
 }
 
 /// Polls `call` once. `method` is the user's entry point, for the error message.
-pub(super) fn capture(method: &'static str, call: impl Future) -> Result<CapturedCall, LockError> {
+pub(crate) fn capture(method: &'static str, call: impl Future) -> Result<CapturedCall, LockError> {
     let poll = || {
         let has_ended = pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready();
         (has_ended, CAPTURED.with(RefCell::take))
@@ -56,11 +56,11 @@ pub(super) fn capture(method: &'static str, call: impl Future) -> Result<Capture
 }
 
 /// Returns true if [`capture`] is polling the current future.
-pub(super) fn is_wanted() -> bool {
+pub(crate) fn is_wanted() -> bool {
     CAPTURED.try_with(|_| ()).is_ok()
 }
 
 /// Passes `call` to [`capture`]. Panics unless [`is_wanted`] is true.
-pub(super) fn finish(call: Result<CapturedCall, LockError>) {
+pub(crate) fn finish(call: Result<CapturedCall, LockError>) {
     CAPTURED.with(|calls| calls.borrow_mut().push(call));
 }

@@ -1,8 +1,8 @@
 //! The return types of functions whose calls may be enqueued as jobs.
 
-use super::Ticket;
 use crate::call::return_type::{CarriesLockError, Fallible, Lockable};
 use crate::error::LockError;
+use crate::jobs::ticket::Ticket;
 
 /// A return value that can represent a call that was enqueued as a job, for a worker to run later.
 ///
@@ -118,9 +118,9 @@ impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
 /// Builds and inspects values of a queued function's return type `R`. If the body does not run, the
 /// runtime builds an `R` from a `LockError` or a ticket.
 pub struct QueueReturns<R> {
-    pub(super) refused: fn(LockError) -> R,
-    pub(super) queued: fn(Ticket) -> R,
-    pub(super) is_success: fn(&R) -> bool,
+    pub(crate) refused: fn(LockError) -> R,
+    pub(crate) queued: fn(Ticket) -> R,
+    pub(crate) is_success: fn(&R) -> bool,
 }
 
 /// Creates the [`QueueReturns`] for a return type with `E: From<LockError>`.

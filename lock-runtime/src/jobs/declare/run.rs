@@ -2,27 +2,24 @@
 //!
 //! A worker calls the annotated function, not just its body, so that the function's other
 //! attributes apply. The worker passes the [`JobRun`] to the function's
-//! [`JobCall`](super::run_or_enqueue::JobCall) in a task-local.
+//! `JobCall` in a task-local.
 //!
 //! A nested call cannot take the `JobRun` by mistake, because the function creates its `JobCall`
 //! before any user code runs.
 
 use std::any::{Any, type_name};
 use std::cell::RefCell;
-use std::error::Error;
-use std::fmt::{Debug, Display};
 use std::future::Future;
-use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::arguments::{Stored, Unreadable};
-use super::ticket::Ticket;
-use super::worker_state::WorkerState;
+use super::state::WorkerState;
 use crate::backend::BoxFuture;
 use crate::backend::jobs::JobResult;
-use crate::error::{LockError, LostReason, with_sources};
+use crate::error::{LockError, LostReason};
+use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::options::CallOptions;
@@ -48,7 +45,7 @@ struct JobRunShared {
 }
 
 /// What the job's function needs from its worker.
-pub(super) trait Runner: Send + Sync {
+pub(crate) trait Runner: Send + Sync {
     fn ticket(&self) -> Ticket;
 
     /// Returns the job's lock once its body may start.
@@ -59,7 +56,7 @@ pub(super) trait Runner: Send + Sync {
 }
 
 #[derive(Debug)]
-pub(super) enum RunReport {
+pub(crate) enum RunReport {
     /// The call could not acquire the lock. The body did not run.
     Refused(LockError),
     /// The worker returns the job with this result. The body did not run.
@@ -79,7 +76,7 @@ impl From<LockError> for RunReport {
 }
 
 impl JobRun {
-    pub(super) fn new(function: &'static str, arguments: Stored, state: WorkerState, runner: Arc<dyn Runner>) -> Self {
+    pub(crate) fn new(function: &'static str, arguments: Stored, state: WorkerState, runner: Arc<dyn Runner>) -> Self {
         Self(Arc::new(JobRunShared {
             function,
             arguments,
@@ -96,7 +93,7 @@ impl JobRun {
         &self.0.arguments
     }
 
-    pub(super) fn state<T: Any>(&self) -> Result<&T, Unreadable> {
+    pub(crate) fn state<T: Any>(&self) -> Result<&T, Unreadable> {
         let state = self.0.state.get();
         state.ok_or_else(|| Unreadable::state(self.0.function, type_name::<T>()))
     }
@@ -134,7 +131,7 @@ impl JobRun {
     /// Takes the run that a worker has stored in `STARTING` for `function`, and marks it as
     /// started. Returns `None` if there is no such run, which means that the application called
     /// `function` directly.
-    pub(super) fn starting(function: &str) -> Option<Self> {
+    pub(crate) fn starting(function: &str) -> Option<Self> {
         let is_for_function = |run: &mut Self| run.0.function == function;
         let taken = STARTING.try_with(|starting| starting.borrow_mut().take_if(is_for_function));
         let run = taken.ok()??;
@@ -142,108 +139,16 @@ impl JobRun {
         Some(run)
     }
 
-    pub(super) fn runner(&self) -> &dyn Runner {
+    pub(crate) fn runner(&self) -> &dyn Runner {
         &*self.0.runner
     }
 
     /// Records how the run ended. Only the first report is kept.
-    pub(super) fn set_report(&self, report: RunReport) {
+    pub(crate) fn set_report(&self, report: RunReport) {
         self.0.report.lock().get_or_insert(report);
     }
 
-    pub(super) fn take_report(&self) -> Option<RunReport> {
+    pub(crate) fn take_report(&self) -> Option<RunReport> {
         self.0.report.lock().take()
-    }
-}
-
-/// Converts a function's output to `Result<(), String>`. An error is formatted with its causes if
-/// possible, otherwise with `Display`, otherwise with `Debug`, otherwise as its type name.
-///
-/// The generated code calls `(&&&&&&Shown(&output)).result()`. Method resolution removes one `&` at
-/// a time, so it picks the first of the implementations below that fits the output's type (autoref
-/// specialization).
-pub struct Shown<'a, R>(pub &'a R);
-
-/// The method that [`Shown`] selects.
-pub trait ShownResult {
-    /// Returns `Ok(())` if the job's function returned `Ok`.
-    ///
-    /// # Errors
-    ///
-    /// The function's error as text.
-    fn result(&self) -> Result<(), String>;
-}
-
-impl<T, E: Error> ShownResult for &&&&&Shown<'_, Result<T, E>> {
-    fn result(&self) -> Result<(), String> {
-        self.0.as_ref().map(drop).map_err(with_sources)
-    }
-}
-
-/// Handles `Box<dyn Error>`, and the errors of anyhow and eyre.
-impl<T, E: Deref<Target: Error>> ShownResult for &&&&Shown<'_, Result<T, E>> {
-    fn result(&self) -> Result<(), String> {
-        self.0.as_ref().map(drop).map_err(|error| with_sources(&**error))
-    }
-}
-
-impl<T, E: Display> ShownResult for &&&Shown<'_, Result<T, E>> {
-    fn result(&self) -> Result<(), String> {
-        self.0.as_ref().map(drop).map_err(|error| format!("{error:#}"))
-    }
-}
-
-impl<T, E: Debug> ShownResult for &&Shown<'_, Result<T, E>> {
-    fn result(&self) -> Result<(), String> {
-        self.0.as_ref().map(drop).map_err(|error| format!("{error:?}"))
-    }
-}
-
-impl<T, E> ShownResult for &Shown<'_, Result<T, E>> {
-    fn result(&self) -> Result<(), String> {
-        let describe = |_: &E| format!("the function returned an error of type `{}`", type_name::<E>());
-        self.0.as_ref().map(drop).map_err(describe)
-    }
-}
-
-/// An output that is not a `Result` already causes a compile error, and this avoids a second one.
-impl<R> ShownResult for Shown<'_, R> {
-    fn result(&self) -> Result<(), String> {
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[expect(clippy::needless_borrow, reason = "as the expansion writes it for all types")]
-    fn job_error_is_formatted_by_error_display_or_debug() {
-        #[derive(Debug)]
-        struct OnlyDebug;
-        struct Nothing;
-        #[derive(Debug, thiserror::Error)]
-        #[error("no invoice")]
-        struct Outer(#[source] std::io::Error);
-
-        let (outer, chain) = (
-            || Outer(std::io::Error::other("disk full")),
-            Err("no invoice: disk full".to_owned()),
-        );
-        assert_eq!((&&&&&&Shown(&Err::<u8, _>(outer()))).result(), chain);
-        assert_eq!(
-            (&&&&&&Shown(&Err::<u8, Box<dyn Error + Send + Sync>>(outer().into()))).result(),
-            chain
-        );
-        assert_eq!((&&&&&&Shown(&Ok::<u8, &str>(1))).result(), Ok(()));
-        assert_eq!((&&&&&&Shown(&Err::<u8, _>("text"))).result(), Err("text".to_owned()));
-        assert_eq!(
-            (&&&&&&Shown(&Err::<u8, _>(OnlyDebug))).result(),
-            Err("OnlyDebug".to_owned())
-        );
-        let unnamed = (&&&&&&Shown(&Err::<u8, _>(Nothing))).result();
-        assert!(unnamed.unwrap_err().contains("Nothing"));
-        assert_eq!((&&&&&&Shown(&7)).result(), Ok(()));
     }
 }

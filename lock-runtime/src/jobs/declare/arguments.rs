@@ -4,9 +4,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
-use super::job::FailureReason;
-use super::registry::{Input, StateType, missing_state_text};
 use crate::encoding::{self, EncodingError, Fields};
+use crate::jobs::failure_reason::FailureReason;
 
 /// A parameter type that can be stored in a job. Equivalent to `Serialize + DeserializeOwned`; the
 /// trait gives a clearer compile error.
@@ -109,15 +108,8 @@ impl<T> Parameter<T> {
             }),
         }
     }
-}
 
-impl<T> Input for Parameter<T> {
-    fn state_type(&self) -> Option<StateType> {
-        None
-    }
-
-    /// Checks that the argument can be read or has a default. Does not compute the default.
-    fn check(&self, arguments: &Stored) -> Result<(), Unreadable> {
+    pub(crate) fn check_readable(&self, arguments: &Stored) -> Result<(), Unreadable> {
         match (self.find(arguments), self.default) {
             (None, Some(_)) => Ok(()),
             (found, _) => self.restore(found).map(drop),
@@ -127,10 +119,10 @@ impl<T> Input for Parameter<T> {
 
 /// The serialized arguments of a job, keyed by parameter name.
 #[derive(Debug, Clone, Default)]
-pub struct Stored(pub(super) Fields);
+pub struct Stored(pub(crate) Fields);
 
 impl Stored {
-    pub(super) fn to_json(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         encoding::object(self.0.iter().map(|(name, text)| (name.as_str(), text)))
     }
 }
@@ -138,8 +130,8 @@ impl Stored {
 /// The reason why this worker cannot run a job.
 #[derive(Debug)]
 pub struct Unreadable {
-    pub(super) cause: FailureReason,
-    pub(super) reason: String,
+    pub(crate) cause: FailureReason,
+    pub(crate) reason: String,
 }
 
 impl Unreadable {
@@ -150,22 +142,25 @@ impl Unreadable {
         }
     }
 
-    pub(super) fn state(path: &str, state: &str) -> Self {
+    pub(crate) fn state(path: &str, state: &str) -> Self {
         Self {
             cause: FailureReason::MissingState,
-            reason: missing_state_text(path, state),
+            reason: format!(
+                "this worker cannot run `{path}`, which needs a `#[state]` value of type `{state}`; provide the value with \
+                 `manager.worker().state(…)`"
+            ),
         }
     }
 }
 
 /// The arguments for a new job, or the first serialization error.
 #[must_use]
-pub struct Arguments(pub(super) Result<Fields, Unstorable>);
+pub struct Arguments(pub(crate) Result<Fields, Unstorable>);
 
 /// An argument that cannot be serialized, or cannot be deserialized again afterwards.
-pub(super) struct Unstorable {
-    pub(super) name: &'static str,
-    pub(super) error: EncodingError,
+pub(crate) struct Unstorable {
+    pub(crate) name: &'static str,
+    pub(crate) error: EncodingError,
 }
 
 impl Arguments {

@@ -6,17 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::task::TaskTracker;
+use tracing::{debug, warn};
 
-use super::arguments::Stored;
 use super::captured_call::CapturedCall;
-use super::client::JobClient;
-use super::payload::Payload;
-use super::{Ticket, telemetry};
 use crate::backend::Applied;
 use crate::backend::jobs::{EnqueueReply, NewJob};
+use crate::context::ManagerContext;
+use crate::context::warnings::Warning;
 use crate::error::LockError;
+use crate::jobs::client::JobClient;
+use crate::jobs::declare::arguments::Stored;
+use crate::jobs::declare::payload::Payload;
+use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::manager::{LockManager, Precondition};
+use crate::telemetry::redaction::shown;
 
 /// How long to keep retrying the request that withdraws a job. A job is withdrawn if its caller was
 /// cancelled or timed out before it received the ticket.
@@ -24,7 +28,7 @@ const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 
 /// Returns a check that fails with a conflict if the lock `key` has unfinished jobs. The call must
 /// then be enqueued behind them.
-pub(super) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<Precondition, LockError> {
+pub(crate) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<Precondition, LockError> {
     manager.0.context.add_namespace(&mut key)?;
     let (client, group) = (JobClient::new(manager, Some(&key))?, Arc::<str>::from(key.as_str()));
     Ok(Box::pin(async move {
@@ -40,7 +44,7 @@ pub(super) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
     }))
 }
 
-pub(super) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Result<Ticket, LockError> {
+pub(crate) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Result<Ticket, LockError> {
     let mut call = call?;
     enqueue(&call.take_manager()?, call).await
 }
@@ -50,7 +54,7 @@ pub(super) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Res
 /// The ticket is generated before the first request, so that a retry does not enqueue the job
 /// twice. If this future is dropped or the request times out, a background request withdraws the
 /// job. With `coalesce` it stays, because other calls may already rely on it.
-pub(super) async fn enqueue(manager: &LockManager, call: CapturedCall) -> Result<Ticket, LockError> {
+pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall) -> Result<Ticket, LockError> {
     let (client, function) = (JobClient::new(manager, Some(&call.key))?, call.function);
     let (key, job) = new_job(manager, call)?;
     let ticket = Ticket(job.id);
@@ -65,7 +69,7 @@ pub(super) async fn enqueue(manager: &LockManager, call: CapturedCall) -> Result
     pending.must_withdraw &= matches!(&reply, Err(failure) if failure.applied != Applied::No);
     match reply {
         Ok(EnqueueReply::Stored) => {
-            telemetry::stored(&key, manager.0.context.redact_keys, function.path, ticket);
+            log_stored(&key, manager.0.context.redact_keys, function.path, ticket);
             Ok(ticket)
         }
         Ok(EnqueueReply::Coalesced(id)) => Ok(Ticket(id)),
@@ -74,7 +78,7 @@ pub(super) async fn enqueue(manager: &LockManager, call: CapturedCall) -> Result
     }
 }
 
-pub(super) fn new_job(manager: &LockManager, call: CapturedCall) -> Result<(Key, NewJob), LockError> {
+pub(crate) fn new_job(manager: &LockManager, call: CapturedCall) -> Result<(Key, NewJob), LockError> {
     let (settings, key, function) = (&manager.0.context.queue, call.key, call.function);
     let arguments = call.arguments.0.map_err(|unstorable| LockError::Unstorable {
         key: key.clone(),
@@ -131,9 +135,20 @@ impl Drop for PendingEnqueue<'_> {
             move |store, timeout| store.withdraw(id, timeout),
             move |withdrawn| {
                 if let Err(failure) = withdrawn {
-                    telemetry::not_withdrawn(&context, Ticket(id), &failure.reason);
+                    log_not_withdrawn(&context, Ticket(id), &failure.reason);
                 }
             },
         );
+    }
+}
+
+fn log_stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
+    debug!(key = %shown(key, redact), function, %ticket, "job enqueued");
+}
+
+fn log_not_withdrawn(context: &ManagerContext, ticket: Ticket, reason: &str) {
+    if let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) {
+        warn!(%ticket, reason, suppressed, "could not remove a job from the queue after a failed or cancelled enqueue; \
+            the job may still run");
     }
 }

@@ -16,7 +16,7 @@ use crate::encoding::{Fields, field, object, sha256};
 const VERSION: u64 = 1;
 
 #[derive(Debug)]
-pub(super) enum Undecodable {
+pub(crate) enum Undecodable {
     /// A newer version of this library enqueued the job, so another worker may be able to decode
     /// it.
     Newer(String),
@@ -24,15 +24,15 @@ pub(super) enum Undecodable {
     Broken(String),
 }
 
-pub(super) struct Payload {
-    pub(super) function: String,
-    pub(super) arguments: Stored,
+pub(crate) struct Payload {
+    pub(crate) function: String,
+    pub(crate) arguments: Stored,
     /// The caller's trace context, as written by `TracePropagation::inject`.
-    pub(super) trace: BTreeMap<String, String>,
+    pub(crate) trace: BTreeMap<String, String>,
 }
 
 impl Payload {
-    pub(super) fn encode(&self) -> String {
+    pub(crate) fn encode(&self) -> String {
         let fields = [
             ("version", VERSION.to_string()),
             ("function", json!(self.function).to_string()),
@@ -43,11 +43,11 @@ impl Payload {
     }
 
     /// Returns a hash of the function and its arguments. The trace context does not count.
-    pub(super) fn digest(&self) -> String {
+    pub(crate) fn digest(&self) -> String {
         sha256(format!("{} {}", self.function, with_sorted_objects(&self.arguments.to_json())).as_bytes())
     }
 
-    pub(super) fn decode(text: &str) -> Result<Self, Undecodable> {
+    pub(crate) fn decode(text: &str) -> Result<Self, Undecodable> {
         let broken = |reason: &str| Err(Undecodable::Broken(reason.to_owned()));
         let payload: Fields = serde_json::from_str(text)
             .map_err(|error| Undecodable::Broken(format!("the job's payload is not a JSON object: {error}")))?;

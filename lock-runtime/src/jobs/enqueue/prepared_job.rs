@@ -3,9 +3,11 @@
 use std::fmt;
 
 use super::captured_call::capture;
-use super::{Queued, Ticket, enqueue};
+use super::request::new_job;
 use crate::backend::postgres::{jobs, json};
 use crate::error::LockError;
+use crate::jobs::declare::return_type::Queued;
+use crate::jobs::ticket::Ticket;
 
 /// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.
 ///
@@ -60,7 +62,7 @@ impl PreparedJob {
         let manager = call.take_manager()?;
         manager.0.context.add_namespace(&mut call.key)?;
         manager.0.context.capabilities.require_transactions(&call.key)?;
-        let (key, job) = enqueue::new_job(&manager, call)?;
+        let (key, job) = new_job(&manager, call)?;
         Ok(Self {
             value: json::encode(&jobs::enqueue_request(key.namespace(), &job)),
             ticket: Ticket(job.id),

@@ -1,12 +1,12 @@
 //! The state of a job, as `Queue` returns it.
 
-use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::Ticket;
-use super::payload::Payload;
 use crate::backend::jobs::{JobRecord, JobState};
 use crate::duration::system_time;
+use crate::jobs::declare::payload::Payload;
+use crate::jobs::failure_reason::FailureReason;
+use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 
 /// How a job ended.
@@ -29,66 +29,6 @@ pub enum JobOutcome {
     /// No job with this ticket is known: it was never enqueued, or it finished more than ten
     /// minutes ago.
     Unknown,
-}
-
-/// The reason why a job became a dead letter.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum FailureReason {
-    /// In the last attempt, the body or the compensation returned an error.
-    Failed,
-    /// In the last attempt, the body panicked.
-    Panicked,
-    /// In the last attempt, the body did not run to completion: the lease was lost, or the worker
-    /// stopped.
-    Exhausted,
-    /// For an hour, no worker had the job's function.
-    UnknownFunction,
-    /// No worker could deserialize the job's arguments for an hour, or the stored job is malformed.
-    Unreadable,
-    /// For an hour, no worker had all the values that the function's `#[state]` parameters need.
-    MissingState,
-    /// The lock cannot be acquired, and waiting does not help: for example, its key is invalid, or
-    /// the key holds a value that is not a lock.
-    Refused,
-    /// Another version of this library stored a cause that this version does not know.
-    Unknown,
-}
-
-impl FailureReason {
-    const KNOWN: [Self; 7] = [
-        Self::Failed,
-        Self::Panicked,
-        Self::Exhausted,
-        Self::UnknownFunction,
-        Self::Unreadable,
-        Self::MissingState,
-        Self::Refused,
-    ];
-
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Failed => "failed",
-            Self::Panicked => "panicked",
-            Self::Exhausted => "exhausted",
-            Self::UnknownFunction => "unknown function",
-            Self::Unreadable => "unreadable",
-            Self::MissingState => "missing state",
-            Self::Refused => "refused",
-            Self::Unknown => "unknown",
-        }
-    }
-
-    pub(super) fn of(name: &str) -> Self {
-        let known = Self::KNOWN.into_iter().find(|cause| cause.name() == name);
-        known.unwrap_or(Self::Unknown)
-    }
-}
-
-impl fmt::Display for FailureReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
 }
 
 /// A snapshot of a job. All times come from the backend's clock.

@@ -8,9 +8,9 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::time::Duration;
 
-use super::arguments::{Stored, Unreadable};
-use super::attempt::JobRun;
-use super::worker_state::WorkerState;
+use super::arguments::{Parameter, Stored, Unreadable};
+use super::run::JobRun;
+use super::state::WorkerState;
 use crate::error::LockError;
 
 /// The future that runs one job. It reports the result to the job's [`JobRun`].
@@ -18,14 +18,14 @@ pub type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// An annotated function and everything a worker needs to run it.
 pub struct Function {
-    pub(super) path: &'static str,
+    pub(crate) path: &'static str,
     /// The function's paths in earlier versions of the application.
     formerly: &'static [&'static str],
-    pub(super) delay: Duration,
-    pub(super) attempts: u32,
-    pub(super) coalesces: bool,
+    pub(crate) delay: Duration,
+    pub(crate) attempts: u32,
+    pub(crate) coalesces: bool,
     inputs: &'static [&'static dyn Input],
-    pub(super) run: fn(JobRun) -> Running,
+    pub(crate) run: fn(JobRun) -> Running,
 }
 
 impl Function {
@@ -78,7 +78,7 @@ impl Function {
 
     /// Checks that every parameter of the function has a value, either in the job's `arguments` or
     /// in the worker's `state`.
-    pub(super) fn check(&self, arguments: &Stored, state: &WorkerState) -> Result<(), Unreadable> {
+    pub(crate) fn check(&self, arguments: &Stored, state: &WorkerState) -> Result<(), Unreadable> {
         self.inputs.iter().try_for_each(|input| match input.state_type() {
             Some(wanted) if !state.has(wanted.id) => Err(Unreadable::state(self.path, wanted.name)),
             _ => input.check(arguments),
@@ -129,6 +129,17 @@ pub struct State<T>(PhantomData<fn() -> T>);
 #[must_use]
 pub const fn state<T: Any>() -> State<T> {
     State(PhantomData)
+}
+
+impl<T> Input for Parameter<T> {
+    fn state_type(&self) -> Option<StateType> {
+        None
+    }
+
+    /// Checks that the argument can be read or has a default. Does not compute the default.
+    fn check(&self, arguments: &Stored) -> Result<(), Unreadable> {
+        self.check_readable(arguments)
+    }
 }
 
 impl<T: Any> Input for State<T> {
@@ -183,18 +194,18 @@ macro_rules! __submit {
 }
 
 /// The registered functions by path. A function with `formerly` has several entries.
-pub(super) struct Functions(BTreeMap<&'static str, &'static Function>);
+pub(crate) struct Functions(BTreeMap<&'static str, &'static Function>);
 
 impl Functions {
     /// Collects the registered functions. Fails with [`LockError::InvalidWorker`] if two functions
     /// have the same path (`formerly` included), or a function has two `#[state]` parameters of the
     /// same type.
-    pub(super) fn of_this_program() -> Result<Self, LockError> {
+    pub(crate) fn of_this_program() -> Result<Self, LockError> {
         let functions = DISTRIBUTED_LOCK_FUNCTIONS.iter().copied();
         // Add the test function by hand: within this crate, the `unsafe_code` lint rejects
         // registering it through the linker.
         #[cfg(test)]
-        let functions = functions.chain([&super::tests::FUNCTION]);
+        let functions = functions.chain([&crate::jobs::tests::FUNCTION]);
         Self::of(functions).map_err(|reason| LockError::InvalidWorker { reason })
     }
 
@@ -220,25 +231,18 @@ impl Functions {
 
     /// Returns a warning for each `#[state]` parameter for which this worker has no value. A
     /// missing value is not an error, because other workers may be able to run the function.
-    pub(super) fn missing_states<'a>(&'a self, state: &'a WorkerState) -> impl Iterator<Item = String> + 'a {
+    pub(crate) fn missing_states<'a>(&'a self, state: &'a WorkerState) -> impl Iterator<Item = String> + 'a {
         // Skip the entries for `formerly` paths, so that each function is reported only once.
         let functions = self.0.iter().filter(|(path, function)| **path == function.path);
         functions.flat_map(move |(path, function)| {
             let missing = function.states().filter(|input| !state.has(input.id));
-            missing.map(|input| missing_state_text(path, input.name))
+            missing.map(|input| Unreadable::state(path, input.name).reason)
         })
     }
 
-    pub(super) fn get(&self, path: &str) -> Option<&'static Function> {
+    pub(crate) fn get(&self, path: &str) -> Option<&'static Function> {
         self.0.get(path).copied()
     }
-}
-
-pub(super) fn missing_state_text(path: &str, state: &str) -> String {
-    format!(
-        "this worker cannot run `{path}`, which needs a `#[state]` value of type `{state}`; provide the value with \
-         `manager.worker().state(…)`"
-    )
 }
 
 fn same_path_text(path: &str, one: &Function, other: &Function) -> String {

@@ -12,13 +12,13 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
-use super::client::JobClient;
-use super::job::FailureReason;
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply, Settlement, retry_delay};
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult};
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
 use crate::error::LockError;
+use crate::jobs::client::JobClient;
+use crate::jobs::failure_reason::FailureReason;
 use crate::sync::Mutex;
 
 const LEASES_PER_REQUEST: usize = 100;

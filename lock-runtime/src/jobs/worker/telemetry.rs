@@ -1,21 +1,16 @@
-//! The spans and events of jobs.
+//! The spans and events of a worker.
 
 use tracing::{Span, debug, error, info_span, warn};
 use uuid::Uuid;
 
-use super::Ticket;
-use super::payload::Payload;
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::context::ManagerContext;
 use crate::context::warnings::Warning;
 use crate::duration::millis;
+use crate::jobs::declare::payload::Payload;
 use crate::key::Key;
 use crate::manager::LockManager;
 use crate::telemetry::redaction::{shown, unless_redacted};
-
-pub(super) fn stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
-    debug!(key = %shown(key, redact), function, %ticket, "job enqueued");
-}
 
 pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob) -> Span {
     let key = Key::from(job.group.as_str());
@@ -102,13 +97,6 @@ pub(super) fn run_settled(
     };
     if let Some(run) = run {
         run.record("outcome", outcome);
-    }
-}
-
-pub(super) fn not_withdrawn(context: &ManagerContext, ticket: Ticket, reason: &str) {
-    if let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) {
-        warn!(%ticket, reason, suppressed, "could not remove a job from the queue after a failed or cancelled enqueue; \
-            the job may still run");
     }
 }
 

@@ -5,19 +5,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 #[derive(Clone, Default)]
-pub(super) struct WorkerState(Arc<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>);
+pub(crate) struct WorkerState(Arc<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>);
 
 impl WorkerState {
-    pub(super) fn with<T: Any + Send + Sync>(mut self, value: T) -> Self {
+    pub(crate) fn with<T: Any + Send + Sync>(mut self, value: T) -> Self {
         Arc::make_mut(&mut self.0).insert(TypeId::of::<T>(), Arc::new(value));
         self
     }
 
-    pub(super) fn has(&self, id: TypeId) -> bool {
+    pub(crate) fn has(&self, id: TypeId) -> bool {
         self.0.contains_key(&id)
     }
 
-    pub(super) fn get<T: Any>(&self) -> Option<&T> {
+    pub(crate) fn get<T: Any>(&self) -> Option<&T> {
         self.0.get(&TypeId::of::<T>())?.downcast_ref()
     }
 }

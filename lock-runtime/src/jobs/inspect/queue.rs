@@ -7,15 +7,17 @@ use tokio::task::unconstrained;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::captured_call::capture;
-use super::client::{JobClient, StoreRequest};
-use super::enqueue::enqueue;
-use super::job::{FailureReason, Job, JobOutcome};
-use super::{Queued, Ticket};
+use super::job::{Job, JobOutcome};
 use crate::backend::SubscribeTo;
 use crate::backend::jobs::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
 use crate::duration::millis;
 use crate::error::LockError;
+use crate::jobs::client::{JobClient, StoreRequest};
+use crate::jobs::declare::return_type::Queued;
+use crate::jobs::enqueue::captured_call::capture;
+use crate::jobs::enqueue::request::enqueue;
+use crate::jobs::failure_reason::FailureReason;
+use crate::jobs::ticket::Ticket;
 use crate::manager::LockManager;
 
 /// The most dead letters that one request moves or deletes. A long script would block the server.

@@ -1,0 +1,6 @@
+//! Turns a call into a job, and stores it.
+
+pub(super) mod captured_call;
+#[cfg(feature = "postgres")]
+pub(super) mod prepared_job;
+pub(super) mod request;
