@@ -14,6 +14,8 @@ const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
 /// The subcommand for PostgreSQL, and the prefix of its scenarios.
 const POSTGRES: &str = "postgres";
+/// The prefix of the scenarios for jobs, on both Redis and PostgreSQL.
+const JOBS: &str = "jobs";
 /// The prefix of the scenarios for SQLite and Kubernetes.
 const STORES: &str = "store";
 
@@ -31,7 +33,7 @@ pub(crate) struct Flags {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
-    /// Compare the scenarios `calls` and `busy`, also on PostgreSQL, with this git revision
+    /// Compare the scenarios `calls`, `busy` and `jobs`, also on PostgreSQL, with this git revision
     #[arg(long, value_name = "REV")]
     baseline: Option<String>,
 }
@@ -58,7 +60,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         Some(only) if only.starts_with(POSTGRES) => Vec::new(),
         _ => of_kind(shell, &named, Kind::Redis)?,
     };
-    let postgres = match flags.may_select(POSTGRES) {
+    let postgres = match flags.may_select(POSTGRES) || flags.may_select(JOBS) {
         true => {
             packages::missing(shell, packages::PGBOUNCER).provide(shell)?;
             of_kind(shell, &named, Kind::Postgres)?

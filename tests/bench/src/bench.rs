@@ -9,7 +9,7 @@ use crate::flags::Options;
 use crate::report::{Failures, Scenario, save};
 
 /// The timeout for one worker.
-pub(crate) const LIMIT: Duration = Duration::from_secs(120);
+pub(crate) const LIMIT: Duration = Duration::from_secs(180);
 /// The fewest steps that give a useful median.
 const MIN_STEPS: u32 = 5;
 /// With a simulated round-trip time, results hardly vary, so a few rounds are enough.

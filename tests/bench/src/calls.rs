@@ -14,7 +14,7 @@ use crate::bench::{Bench, float};
 
 use crate::worker::Worker;
 
-pub(crate) use self::protocol::{Call, Hold, Measurement, Mode, Patience, Plan};
+pub(crate) use self::protocol::{Call, Hold, JobPlan, JobWork, Measurement, Mode, Patience, Plan};
 
 pub(crate) const BASELINE: &str = "baseline";
 

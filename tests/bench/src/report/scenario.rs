@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::report::{Failures, statistics};
 
 /// One workload, which each variant runs.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Scenario {
     /// The name for `--only`.
     pub(crate) name: String,
@@ -22,7 +22,7 @@ pub(crate) struct Scenario {
 }
 
 /// A library, or one way to use it.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Variant {
     pub(crate) name: String,
     /// The figures of each round, by name.

@@ -2,6 +2,7 @@
 
 mod busy;
 mod calls;
+mod jobs;
 mod memory;
 mod payment;
 
@@ -13,6 +14,7 @@ use crate::bench::Bench;
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
     calls::redis(bench)?;
     busy::redis(bench)?;
+    jobs::redis(bench)?;
     memory::run(bench)
 }
 
@@ -20,5 +22,6 @@ pub(crate) fn postgres(bench: &Bench) -> Result<()> {
     let major = PostgresServer::start().sql("SHOW server_version_num").parse::<u32>()? / 10_000;
     calls::postgres(bench, major)?;
     payment::run(bench, major)?;
-    busy::postgres(bench, major)
+    busy::postgres(bench, major)?;
+    jobs::postgres(bench, major)
 }

@@ -2,6 +2,7 @@
 //! should use little of the API.
 
 mod busy;
+mod jobs;
 mod protocol;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +13,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use self::protocol::{Call, Measurement, Mode, Plan};
+use self::protocol::{Call, JobPlan, Measurement, Mode, Plan};
 
 const JOB_KEYS: u64 = 300;
 /// Enough jobs that the queue lasts for a whole round at a round-trip time of 20 ms.
@@ -75,7 +76,13 @@ async fn main() -> Result<()> {
 }
 
 async fn run() -> Result<()> {
-    let plan: Plan = serde_json::from_str(&read_line()?).context("a plan")?;
+    let input = read_line()?;
+    if let Ok(plan) = serde_json::from_str::<JobPlan>(&input) {
+        let times = jobs::run(&plan).await?;
+        println!("{}", serde_json::to_string(&times)?);
+        return Ok(());
+    }
+    let plan: Plan = serde_json::from_str(&input).context("a plan")?;
     let locks = LockManager::builder()
         .url(&plan.url)
         .namespace(plan.namespace)
@@ -88,8 +95,7 @@ async fn run() -> Result<()> {
         Call::Overload(_) => drop(closed_loop(Call::Busy(Mode::Exclusive), 4, Duration::from_millis(200)).await),
         call => drop(closed_loop(call, 4, Duration::from_millis(200)).await),
     }
-    println!("\"ready\"");
-    read_line()?;
+    wait_for_driver()?;
 
     busy::take_holds();
     let mut measurement = match plan.call {
@@ -100,6 +106,11 @@ async fn run() -> Result<()> {
     measurement.holds = busy::take_holds();
     println!("{}", serde_json::to_string(&measurement)?);
     Ok(())
+}
+
+fn wait_for_driver() -> Result<()> {
+    println!("\"ready\"");
+    read_line().map(drop)
 }
 
 fn read_line() -> Result<String> {

@@ -95,3 +95,26 @@ pub(crate) struct Measurement {
     pub(crate) error: Option<String>,
     pub(crate) holds: Vec<Hold>,
 }
+
+/// The input for the scenarios `jobs-*`. The output is a list of times.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct JobPlan {
+    /// For the client, which enqueues jobs and holds locks.
+    pub(crate) client_url: String,
+    pub(crate) worker_url: String,
+    pub(crate) work: JobWork,
+    pub(crate) jobs: u32,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum JobWork {
+    /// Measures the mean time between two jobs of one key.
+    OneKey { workers: u32 },
+    /// Measures the median time from `enqueue` to the body, with an idle worker.
+    Latency,
+    /// Is ready when the worker has run all jobs and is idle.
+    Idle,
+    /// Holds the key of each job, and measures how long a job for a free key waits. Is ready when that job has run
+    /// and `at_least` has passed. Then measures the time from the first release to the last job.
+    HeldKeys { at_least: Duration },
+}
