@@ -21,9 +21,10 @@ pub(crate) fn simulation(shell: &Shell, arguments: &[OsString]) -> Result<()> {
 /// # Errors
 /// When a server is missing, or the run finds a violation.
 pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
-    let on_postgres = arguments.first().is_some_and(|task| task == "postgres");
+    let on_postgres = arguments.iter().any(|argument| argument == "postgres");
     let servers = if on_postgres {
-        &[packages::POSTGRES, packages::PGBOUNCER].concat()[..]
+        // A soak run keeps its log on Redis, wherever its jobs are.
+        &[packages::REDIS, packages::POSTGRES, packages::PGBOUNCER].concat()[..]
     } else {
         packages::REDIS
     };

@@ -1,6 +1,7 @@
 //! `cargo xtask chaos soak` runs many jobs in workers that are killed, and checks the result.
 //! `cargo xtask chaos scale` measures queue operations with a million jobs.
 
+mod callers;
 mod check;
 pub(crate) mod flags;
 mod functions;

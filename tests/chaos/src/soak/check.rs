@@ -1,4 +1,4 @@
-//! Checks the log for jobs that were lost, repeated, reordered or run concurrently.
+//! Checks the log for jobs that were lost, repeated, reordered, run concurrently or run despite a cancellation.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -19,10 +19,16 @@ pub(crate) struct Findings {
     pub(crate) duplicates_without_a_kill: u64,
     /// Runs that started before an earlier job of the same key had completed.
     pub(crate) order_violations: u64,
-    /// Runs that started during another run for the same key.
+    /// Runs and calls that started during another run or call for the same key.
     pub(crate) overlaps: u64,
-    /// Jobs that never ran.
+    /// Jobs that neither ran nor were cancelled.
     pub(crate) missing: u64,
+    /// Calls that competed with the jobs.
+    pub(crate) calls: u64,
+    /// Jobs that were cancelled.
+    pub(crate) cancelled: u64,
+    /// Runs of cancelled jobs, except those whose worker was killed before the cancellation.
+    pub(crate) cancelled_runs: u64,
 }
 
 /// The state of one key's jobs at a point in the log.
@@ -30,10 +36,20 @@ pub(crate) struct Findings {
 struct KeyState {
     /// The job that is running, and its worker.
     open: Option<(u32, u32)>,
+    /// The number of callers that hold the lock.
+    callers: u32,
+    /// The worker that last started each job.
+    started: BTreeMap<u32, u32>,
     /// The worker that last completed each job.
     ended: BTreeMap<u32, u32>,
     /// The latest job that has started.
     latest: u32,
+}
+
+impl KeyState {
+    fn is_held(&self) -> bool {
+        self.open.is_some() || self.callers > 0
+    }
 }
 
 /// `calls` has the number of jobs for each key. `poison` has the jobs that always fail or crash
@@ -43,8 +59,26 @@ pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
     let mut states: HashMap<u32, KeyState> = HashMap::new();
     let mut killed: HashSet<u32> = HashSet::new();
     let mut begun_poison: HashSet<JobId> = HashSet::new();
+    // The next job may start before a cancellation is logged, so a job may be skipped from the request on.
+    let mut skippable: HashSet<JobId> = HashSet::new();
+    let mut cancelled: HashSet<JobId> = HashSet::new();
+    let ever_cancelled = cancelled_jobs(events);
     for event in events {
         match *event {
+            Event::CallStarted { key } => {
+                let state = states.entry(key).or_default();
+                findings.overlaps += u64::from(state.is_held());
+                findings.calls += 1;
+                state.callers += 1;
+            }
+            Event::CallEnded { key } => states.entry(key).or_default().callers -= 1,
+            Event::Cancelling { key, number } => skippable.extend(ever_cancelled.get(&(key, number))),
+            Event::Cancelled { key, number } => {
+                findings.cancelled += u64::from(cancelled.insert((key, number)));
+                // Only a kill puts a healthy job back into the queue once it has started.
+                let worker = states.entry(key).or_default().started.get(&number);
+                findings.cancelled_runs += u64::from(worker.is_some_and(|worker| !killed.contains(worker)));
+            }
             Event::Killed { worker } => {
                 killed.insert(worker);
                 for (key, state) in &mut states {
@@ -55,9 +89,9 @@ pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
             }
             Event::Started { key, number, worker } => {
                 let state = states.entry(key).or_default();
-                if state.open.is_some() {
-                    findings.overlaps += 1;
-                }
+                findings.overlaps += u64::from(state.is_held());
+                findings.cancelled_runs += u64::from(cancelled.contains(&(key, number)));
+                state.started.insert(number, worker);
                 if let Some(by) = state.ended.get(&number)
                     && !poison.contains(&(key, number))
                 {
@@ -67,11 +101,9 @@ pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
                         findings.duplicates_without_a_kill += 1;
                     }
                 }
-                let earlier = (1..number).rev();
-                let mut before = earlier.take_while(|earlier| *earlier >= state.latest.saturating_sub(1).max(1));
-                let all_ended =
-                    before.all(|earlier| state.ended.contains_key(&earlier) || begun_poison.contains(&(key, earlier)));
-                if number < state.latest || number > state.latest + 1 || !all_ended {
+                let previous = (1..number).rfind(|earlier| !skippable.contains(&(key, *earlier)));
+                let has_ended = |earlier| state.ended.contains_key(&earlier) || begun_poison.contains(&(key, earlier));
+                if number < state.latest || !previous.is_none_or(has_ended) {
                     findings.order_violations += 1;
                 }
                 state.latest = state.latest.max(number);
@@ -96,13 +128,22 @@ pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
         }
     }
     for (key, stored) in calls {
-        let ran = |number| {
-            begun_poison.contains(&(*key, number))
+        let is_finished = |number| {
+            cancelled.contains(&(*key, number))
+                || begun_poison.contains(&(*key, number))
                 || states.get(key).is_some_and(|state| state.ended.contains_key(&number))
         };
-        findings.missing += (1..=*stored).map(|number| u64::from(!ran(number))).sum::<u64>();
+        findings.missing += (1..=*stored).map(|number| u64::from(!is_finished(number))).sum::<u64>();
     }
     findings
+}
+
+fn cancelled_jobs(events: &[Event]) -> HashSet<JobId> {
+    let job = |event: &Event| match *event {
+        Event::Cancelled { key, number } => Some((key, number)),
+        _ => None,
+    };
+    events.iter().filter_map(job).collect()
 }
 
 #[cfg(test)]
@@ -110,7 +151,8 @@ mod tests {
     use super::*;
 
     /// Checks a log of one key. `s1a` and `e1a` are the start and the end of job 1 on worker `a`,
-    /// and `k-a` is the kill of that worker.
+    /// and `k-a` is the kill of that worker. `S--` and `E--` are the start and the end of a call.
+    /// `c1-` is a request to cancel job 1, and `C1-` is its success.
     fn findings(log: &str, jobs: u32, poison: &[u32]) -> Findings {
         let event = |word: &str| {
             let [kind, number, worker] = [0, 1, 2].map(|index| word.as_bytes()[index]);
@@ -118,6 +160,10 @@ mod tests {
             match kind {
                 b's' => Event::Started { key, number, worker },
                 b'e' => Event::Ended { key, number, worker },
+                b'S' => Event::CallStarted { key },
+                b'E' => Event::CallEnded { key },
+                b'c' => Event::Cancelling { key, number },
+                b'C' => Event::Cancelled { key, number },
                 _ => Event::Killed { worker },
             }
         };
@@ -127,6 +173,39 @@ mod tests {
             &[(7, jobs)].into(),
             &poison.iter().map(|job| (7, *job)).collect(),
         )
+    }
+
+    #[test]
+    fn checker_counts_overlaps_with_calls() {
+        for (log, expected) in [
+            ("S-- E-- s1a e1a S-- E--", 0),
+            ("s1a k-a S-- E--", 0),
+            ("S-- s1a e1a E--", 1),
+            ("s1a S-- E-- e1a", 1),
+            ("S-- S-- E-- E--", 1),
+        ] {
+            assert_eq!(findings(log, 1, &[]).overlaps, expected, "{log}");
+        }
+    }
+
+    #[test]
+    fn checker_counts_anomalies_around_cancellations() {
+        for (log, jobs, expected) in [
+            ("s1a e1a c2- C2- s3a e3a", 3, [0, 0, 0]),
+            ("c1- s2a e2a C1-", 2, [0, 0, 0]),
+            ("s1a c1- e1a", 1, [0, 0, 0]),
+            ("s1a k-a c1- C1-", 1, [0, 0, 0]),
+            ("c1- C1- s1a e1a", 1, [1, 0, 0]),
+            ("c1- s1a C1- k-a", 1, [1, 0, 0]),
+            ("c1- s1a e1a C1-", 1, [1, 0, 0]),
+            ("s2a e2a c1- C1-", 2, [0, 1, 0]),
+            ("c2- C2- s3a e3a", 3, [0, 1, 1]),
+            ("c1- s2a e2a", 2, [0, 1, 1]),
+        ] {
+            let found = findings(log, jobs, &[]);
+            let counts = [found.cancelled_runs, found.order_violations, found.missing];
+            assert_eq!(counts, expected, "{log}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{Args, value_parser};
+use clap::{Args, ValueEnum, value_parser};
 
 use crate::flags::Distance;
 
@@ -18,11 +18,27 @@ pub(crate) struct Plan {
     /// How many worker processes there are
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..))]
     pub(crate) workers: u32,
+    /// How many callers compete for the jobs' locks, and cancel some of the jobs
+    #[arg(long, default_value_t = 0)]
+    pub(crate) callers: u32,
+    /// Where the locks and the jobs are
+    #[arg(long, default_value = "single")]
+    pub(crate) topology: Servers,
     /// The mean time between two kills of a worker
     #[arg(long, default_value = "700ms", value_parser = humantime::parse_duration)]
     pub(crate) kill_every: Duration,
     #[command(flatten)]
     pub(crate) distance: Distance,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum Servers {
+    /// One Redis server
+    Single,
+    /// A Redis Cluster of three masters
+    Cluster,
+    /// A PostgreSQL database
+    Postgres,
 }
 
 /// The arguments of a worker process.

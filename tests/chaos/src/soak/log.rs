@@ -1,4 +1,4 @@
-//! The log of all runs and kills. All processes append to one Redis list, so events have one order.
+//! The log of runs, calls, cancellations and kills. All processes append to one Redis list, so events have one order.
 
 use anyhow::{Context, Result};
 use redis::aio::MultiplexedConnection;
@@ -9,12 +9,16 @@ const LIST: &str = "log";
 /// The workers that wait to be killed.
 const VICTIMS: &str = "victims";
 
-/// An entry of the log. `Killed` is logged only after the worker has died.
+/// An entry of the log. `Killed` is logged only after the worker has died. `Cancelling` is logged before
+/// the request, and `Cancelled` after a reply that says so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     Started { key: u32, number: u32, worker: u32 },
     Ended { key: u32, number: u32, worker: u32 },
-
+    CallStarted { key: u32 },
+    CallEnded { key: u32 },
+    Cancelling { key: u32, number: u32 },
+    Cancelled { key: u32, number: u32 },
     Killed { worker: u32 },
 }
 
@@ -45,6 +49,22 @@ impl Log {
 
     pub(crate) async fn ended(&self, key: u32, number: u32) -> Result<(), redis::RedisError> {
         self.push(format!("e {key} {number} {}", self.worker)).await
+    }
+
+    pub(crate) async fn call_started(&self, key: u32) -> Result<(), redis::RedisError> {
+        self.push(format!("S {key}")).await
+    }
+
+    pub(crate) async fn call_ended(&self, key: u32) -> Result<(), redis::RedisError> {
+        self.push(format!("E {key}")).await
+    }
+
+    pub(crate) async fn cancelling(&self, key: u32, number: u32) -> Result<(), redis::RedisError> {
+        self.push(format!("c {key} {number}")).await
+    }
+
+    pub(crate) async fn cancelled(&self, key: u32, number: u32) -> Result<(), redis::RedisError> {
+        self.push(format!("C {key} {number}")).await
     }
 
     pub(crate) async fn killed(&self, worker: u32) -> Result<(), redis::RedisError> {
@@ -124,6 +144,10 @@ fn parse(line: &str) -> Option<Event> {
     match (kind, &numbers[..]) {
         ("s", &[key, number, worker]) => Some(Event::Started { key, number, worker }),
         ("e", &[key, number, worker]) => Some(Event::Ended { key, number, worker }),
+        ("S", &[key]) => Some(Event::CallStarted { key }),
+        ("E", &[key]) => Some(Event::CallEnded { key }),
+        ("c", &[key, number]) => Some(Event::Cancelling { key, number }),
+        ("C", &[key, number]) => Some(Event::Cancelled { key, number }),
         ("k", &[worker]) => Some(Event::Killed { worker }),
         _ => None,
     }

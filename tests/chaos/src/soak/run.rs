@@ -1,24 +1,27 @@
 //! One soak run: enqueues the jobs, runs them, and checks the log.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Display;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::{JobState, Outcome, Ticket};
 use lock_runtime::{LockGuard, LockManager};
-use lock_tests::{Proxy, RedisServer};
+use lock_tests::{RedisServer, Remote, Topology};
 
+use super::callers::Callers;
 use super::check::{JobId, check};
-use super::flags::Plan;
+use super::flags::{Plan, Servers};
 use super::functions::{SoakError, crash, fail, rebuild, step};
 use super::log::Log;
 
 use super::workers::Workers;
 
 /// The number of tasks that enqueue.
-const CALLERS: u32 = 64;
+const PRODUCERS: u32 = 64;
 /// Out of this many jobs, one always fails and one always panics.
 const POISON: u32 = 500;
 /// Out of this many jobs, one gets its worker killed. In a short run, the random kills may miss all jobs.
@@ -36,16 +39,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[tokio::main]
 pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     // The log has its own server, so that it adds no load to the one under test.
-    let (server, log_server) = (RedisServer::start(), RedisServer::start());
-    let proxy = plan.distance.proxy_to(server.port());
-    let url = proxy.as_ref().map_or(server.url(), Proxy::url);
+    let log_server = RedisServer::start();
+    let (servers, url) = start_servers(plan);
     let log = Log::open(&log_server.url(), 0).await?;
     let locks = LockManager::builder().url(&url).owner("callers").connect().await?;
     locks.install()?;
 
     let started = Instant::now();
     let mut guards = hold(&locks, plan.keys).await?;
-    let poison = store(plan, &log).await?;
+    let Stored { healthy, poison } = store(plan, &log).await?;
     let storing = started.elapsed();
     let counts = locks.queue().counts().await?;
     let waiting = counts.due + counts.delayed;
@@ -58,16 +60,29 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
 
     // Release the locks before the workers start, because nothing watches for crashes during this loop.
     while !guards.is_empty() {
-        let some = guards.drain(..guards.len().min(CALLERS as usize));
+        let some = guards.drain(..guards.len().min(PRODUCERS as usize));
         try_join_all(some.map(LockGuard::release)).await?;
     }
     let mut workers = Workers::start(plan.workers, url, log_server.url(), log.clone())?;
     let started = Instant::now();
     let indexes = plan.calls.div_ceil(JOBS_PER_INDEX);
     let changes = tokio::spawn(change_indexes(locks.clone(), log.clone(), indexes));
-    drain(plan, &locks, &mut workers, started, || changes.is_finished()).await?;
+    let callers = Callers {
+        plan,
+        locks: &locks,
+        log: &log,
+        tickets: healthy,
+        cancelled_under_lock: AtomicU32::new(0),
+    };
+    let is_drained = AtomicBool::new(false);
+    let jobs = async {
+        drain(plan, &locks, &mut workers, started, || changes.is_finished()).await?;
+        is_drained.store(true, Ordering::Relaxed);
+        Ok(started.elapsed())
+    };
+    let (running, ()) = tokio::try_join!(jobs, callers.run(&is_drained))?;
     changes.await??;
-    let running = started.elapsed();
+    let cancelled_under_lock = callers.cancelled_under_lock.into_inner();
     let (kills, crashes) = (workers.kills, workers.crashes);
     workers.stop().await?;
 
@@ -89,6 +104,9 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     row("runs", &found.runs);
     row("runs that a kill cut off", &found.interrupted);
     row("duplicates after a kill", &found.duplicates);
+    row("competing calls", &found.calls);
+    row("jobs cancelled", &found.cancelled);
+    row("of those, next in line for a held lock", &cancelled_under_lock);
     row("dead letters", &dead.len());
     let runs: usize = rebuilds.iter().map(|(runs, _)| runs).sum();
     row(
@@ -103,19 +121,40 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         ("duplicates without a kill", found.duplicates_without_a_kill),
         ("order violations", found.order_violations),
         ("overlaps", found.overlaps),
+        ("runs of cancelled jobs", found.cancelled_runs),
         ("jobs that never ran", found.missing),
         (
             "wrong or missing dead letters",
             dead.symmetric_difference(&poison).count() as u64,
         ),
-        ("locks left over", left_over(&server).await as u64),
+        ("locks left over", left_over(&servers, &locks).await? as u64),
     ];
     for (name, count) in must_be_zero {
         row(&format!("{name} (must be 0)"), &count);
     }
+    ensure!(
+        plan.callers == 0 || cancelled_under_lock > 0,
+        "no waiting job was cancelled; use more jobs or callers"
+    );
     // The checks prove nothing unless a kill has interrupted at least one run.
     let is_conclusive = found.interrupted > 0 || plan.calls < 2 * KILLED;
     Ok(is_conclusive && must_be_zero.iter().all(|(_, count)| *count == 0))
+}
+
+/// Returns the servers and their URL.
+fn start_servers(plan: &Plan) -> (Remote, String) {
+    let topology = match plan.topology {
+        Servers::Single => Topology::Redis,
+        Servers::Cluster => Topology::Cluster,
+        Servers::Postgres => Topology::Postgres,
+    };
+    let servers = Remote::start(topology, plan.distance.rtt);
+    let url = match &servers {
+        // Without latency, the proxy would only cost CPU time.
+        Remote::Redis(_, server) if plan.distance.rtt.is_zero() => server.url(),
+        _ => servers.url(),
+    };
+    (servers, url)
 }
 
 /// Changes each index several times, and asks for a rebuild after each change.
@@ -146,28 +185,37 @@ async fn hold(locks: &LockManager, keys: u32) -> Result<Vec<LockGuard>> {
     Ok(try_join_all(held).await?)
 }
 
-/// Enqueues all jobs, in order for each key. Returns the poison jobs.
-async fn store(plan: &Plan, log: &Log) -> Result<HashMap<Ticket, JobId>> {
-    let callers = (0..CALLERS).map(|caller| {
+/// The tickets of the jobs.
+#[derive(Default)]
+struct Stored {
+    healthy: BTreeMap<JobId, Ticket>,
+    poison: HashMap<Ticket, JobId>,
+}
+
+/// Enqueues all jobs, in order for each key.
+async fn store(plan: &Plan, log: &Log) -> Result<Stored> {
+    let producers = (0..PRODUCERS).map(|producer| {
         let (plan, log) = (plan.clone(), log.clone());
         tokio::spawn(async move {
-            let mut poison = HashMap::new();
-            for key in (caller..plan.keys).step_by(CALLERS as usize) {
+            let mut stored = Stored::default();
+            for key in (producer..plan.keys).step_by(PRODUCERS as usize) {
                 for number in 1..=calls_for(&plan, key) {
-                    store_one(&plan, &log, (key, number), &mut poison).await?;
+                    store_one(&plan, &log, (key, number), &mut stored).await?;
                 }
             }
-            Ok::<_, anyhow::Error>(poison)
+            Ok::<_, anyhow::Error>(stored)
         })
     });
-    let mut all = HashMap::new();
-    for poison in try_join_all(callers).await? {
-        all.extend(poison?);
+    let mut all = Stored::default();
+    for stored in try_join_all(producers).await? {
+        let stored = stored?;
+        all.healthy.extend(stored.healthy);
+        all.poison.extend(stored.poison);
     }
     Ok(all)
 }
 
-async fn store_one(plan: &Plan, log: &Log, call: JobId, poison: &mut HashMap<Ticket, JobId>) -> Result<()> {
+async fn store_one(plan: &Plan, log: &Log, call: JobId, stored: &mut Stored) -> Result<()> {
     let (key, number) = call;
     // The job's index over all keys.
     let index = (number - 1) * plan.keys + key;
@@ -182,7 +230,9 @@ async fn store_one(plan: &Plan, log: &Log, call: JobId, poison: &mut HashMap<Tic
         ),
     };
     if is_poison {
-        poison.insert(ticket, call);
+        stored.poison.insert(ticket, call);
+    } else {
+        stored.healthy.insert(call, ticket);
     }
     Ok(())
 }
@@ -261,13 +311,17 @@ async fn dead(locks: &LockManager) -> Result<HashSet<Ticket>> {
 }
 
 /// Counts the locks that remain after the leases of the killed workers should have expired.
-async fn left_over(server: &RedisServer) -> usize {
+async fn left_over(servers: &Remote, locks: &LockManager) -> Result<usize> {
     let start = Instant::now();
     loop {
-        let mut keys = server.keys();
-        keys.retain(|key| !key.starts_with("lock:distributed-lock:"));
-        if keys.is_empty() || start.elapsed() > Duration::from_secs(5) {
-            return keys.len();
+        let count = if let Remote::Redis(_, server) = servers {
+            let is_lock = |key: &String| !key.starts_with("lock:distributed-lock:");
+            server.keys().into_iter().filter(is_lock).count()
+        } else {
+            locks.holders("").try_collect::<Vec<_>>().await?.len()
+        };
+        if count == 0 || start.elapsed() > Duration::from_secs(5) {
+            return Ok(count);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
