@@ -35,7 +35,8 @@ impl OwnReleases {
         self.in_flight.retain(|release| !release.is_cancelled());
     }
 
-    /// Returns true if the last abandoned claim appeared after `time`, so its release is not late yet.
+    /// Returns true if the last abandoned claim appeared after `time`, so its release is not late
+    /// yet.
     pub(super) fn is_newer_than(&self, time: BootInstant) -> bool {
         self.abandoned.as_ref().is_some_and(|(_, since)| *since > time)
     }

@@ -240,7 +240,11 @@ where
         };
         match (counted, outcome) {
             (_, Some(Ok(()))) => schedule.record_success(attempt.tick_ms, handle).await,
-            _ if context.may_have_stopped_run(lost) => {
+            (_, outcome) if context.may_have_stopped_run(lost) => {
+                if let Some(Err(error)) = outcome {
+                    attempt.error = storable(&error);
+                    schedule.log_failure(&attempt);
+                }
                 (attempt.count, attempt.state) = (attempt.count - 1, AttemptState::Failed);
                 schedule.record_end(attempt, handle).await;
             }

@@ -241,7 +241,8 @@ async fn job_that_fails_because_of_shutdown_uses_no_attempt() {
     for panics in [false, true] {
         let (fixture, gate) = (Fixture::memory().await, Gate::default());
         let queue = fixture.another_manager().queue();
-        queue.enqueue(fails_when_lost(&gate, panics)).await.unwrap();
+        let traces = Traces::of_process();
+        let ticket = queue.enqueue(fails_when_lost(&gate, panics)).await.unwrap();
         let worker = spawn(
             fixture
                 .manager()
@@ -253,6 +254,8 @@ async fn job_that_fails_because_of_shutdown_uses_no_attempt() {
         fixture.manager().shutdown(Duration::ZERO).await;
         worker.await.unwrap().unwrap();
         assert_eq!(queue.counts().await.unwrap().due, 1);
+        let warnings = traces.events(|event| event.is_warning() && event.fields.say(&ticket.to_string()));
+        assert!(warnings[0].fields.say(if panics { "on purpose" } else { "any error" }));
     }
 }
 

@@ -105,7 +105,10 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
         };
         let result = match result {
             // The shutdown may be the cause of an error or a panic.
-            JobResult::Retry { .. } if turn.was_shut_down() => JobResult::HandedBack,
+            JobResult::Retry { error, .. } if turn.was_shut_down() => {
+                telemetry::failed_in_shutdown(&context.manager.0.context, job, &error);
+                JobResult::HandedBack
+            }
             result => result,
         };
         finish(&context, &turn, Some(&run), result).await;

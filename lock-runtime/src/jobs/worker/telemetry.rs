@@ -100,6 +100,20 @@ pub(super) fn run_settled(
     }
 }
 
+pub(super) fn failed_in_shutdown(context: &ManagerContext, job: &LeasedJob, error: &str) {
+    if let Some(suppressed) = context.warnings.admit(Warning::JobFailed) {
+        let error = unless_redacted(error, context.redact_keys);
+        warn!(ticket = %job.id, error, suppressed, "a shutdown has interrupted the job; it uses no attempt, and will \
+            run again");
+    }
+}
+
+pub(super) fn repeated(context: &ManagerContext, job: &LeasedJob) {
+    if let Some(suppressed) = context.warnings.admit(Warning::JobLeaseExpired) {
+        warn!(ticket = %job.id, suppressed, "the job runs again, because a worker has stopped without its result");
+    }
+}
+
 pub(super) fn not_settled(context: &ManagerContext, job: &LeasedJob, reason: &str) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobNotSettled) {
         warn!(ticket = %job.id, reason, suppressed, "could not save the outcome of a job; the job may run again after \

@@ -86,6 +86,9 @@ impl Turn {
             drop(lock.release());
             return Err(self.returned());
         }
+        if job.is_suspect {
+            super::telemetry::repeated(&self.manager.0.context, job);
+        }
         self.lock.get_or_init(|| lock.lease().clone());
         Ok(lock)
     }
