@@ -182,8 +182,6 @@ pub(crate) struct Settlement {
     pub(crate) id: Uuid,
     pub(crate) token: Uuid,
     pub(crate) result: JobResult,
-    /// Whether to wake the workers if there may be another job to lease.
-    pub(crate) notify: bool,
 }
 
 impl JobResult {

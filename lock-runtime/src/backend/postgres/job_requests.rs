@@ -74,7 +74,6 @@ pub(super) enum Request<'a> {
     Settle {
         id: Uuid,
         token: Uuid,
-        notify: bool,
         result: &'a str,
         delay_ms: u64,
         cause: &'a str,

@@ -131,7 +131,6 @@ impl JobBackend for PostgresJobBackend {
         let request = Request::Settle {
             id: run.id,
             token: run.token,
-            notify: run.notify,
             result,
             delay_ms: millis(delay),
             cause,

@@ -196,20 +196,11 @@ impl JobLease {
     /// Sends the result of the job at once. Retries indefinitely, because a job without a stored
     /// result would run again. Keeps extending the job lease meanwhile, so that no other worker
     /// starts the job.
-    pub(super) fn settle(
-        &self,
-        result: JobResult,
-        notify: bool,
-    ) -> impl Future<Output = BackendResult<SettleReply>> + use<> {
+    pub(super) fn settle(&self, result: JobResult) -> impl Future<Output = BackendResult<SettleReply>> + use<> {
         self.settled.store(true, Ordering::Release);
         let (id, token) = (self.id, self.token);
         let leases = Arc::clone(&self.leases);
-        let run = Settlement {
-            id,
-            token,
-            result,
-            notify,
-        };
+        let run = Settlement { id, token, result };
         let (sender, receiver) = oneshot::channel();
         self.leases.client.request_in_background(
             &self.leases.settling,
@@ -247,7 +238,7 @@ impl Drop for JobLease {
         } else {
             JobResult::HandedBack
         };
-        drop(self.settle(result, true));
+        drop(self.settle(result));
     }
 }
 

@@ -3,15 +3,12 @@
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
-use tokio_util::task::TaskTracker;
 
 use crate::backend::jobs::LeasedJob;
 
 pub(super) struct Slots {
     /// It is fair, so a job that waits for a slot gets one before any poll does.
     free: Arc<Semaphore>,
-    /// Counts the jobs that wait for a slot.
-    waiting: TaskTracker,
     /// Notified when a job gives up its slot.
     freed: Arc<Notify>,
     /// Locked while a job runs that may have crashed a worker. If two such jobs ran together, a
@@ -42,7 +39,6 @@ impl Slots {
     pub(super) fn new(concurrency: usize) -> Self {
         Self {
             free: Arc::new(Semaphore::new(concurrency.min(Semaphore::MAX_PERMITS))),
-            waiting: TaskTracker::new(),
             freed: Arc::default(),
             suspect: Arc::default(),
         }
@@ -50,11 +46,6 @@ impl Slots {
 
     pub(super) fn available(&self) -> usize {
         self.free.available_permits()
-    }
-
-    /// Returns true if the next free slot goes to a job, and not to a poll.
-    pub(super) fn are_awaited(&self) -> bool {
-        !self.waiting.is_empty()
     }
 
     /// Cancel safe.
@@ -80,7 +71,6 @@ impl Slots {
 
     /// Waits for a free slot, and [assigns](Self::assign) it. Cancel safe.
     pub(super) async fn acquire(&self, job: &LeasedJob) -> Option<Slot> {
-        let _waiting = self.waiting.token();
         self.assign(Arc::clone(&self.free).acquire_owned().await.ok()?, job)
     }
 }

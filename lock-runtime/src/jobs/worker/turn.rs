@@ -130,10 +130,7 @@ impl Turn {
     /// Stores the result. The slot is free as soon as that is on its way, so that the worker's next
     /// poll shares the round trip.
     pub(super) async fn settle(&self, result: JobResult) -> BackendResult<SettleReply> {
-        // The other workers need not hear of the key's next job if that poll will lease it.
-        let polls_next = self.has_slot() && !self.slots.are_awaited() && !self.lease.is_worker_stopping();
-        let notify = !(polls_next && result == JobResult::Done);
-        let reply = self.lease.settle(result, notify);
+        let reply = self.lease.settle(result);
         self.free_slot();
         reply.await
     }

@@ -144,15 +144,7 @@ impl StoreFixture {
 
     async fn settle_as(&self, id: Uuid, token: Uuid, result: JobResult) -> SettleReply {
         self.store
-            .settle(
-                &Settlement {
-                    id,
-                    token,
-                    result,
-                    notify: true,
-                },
-                TIMEOUT,
-            )
+            .settle(&Settlement { id, token, result }, TIMEOUT)
             .await
             .unwrap()
     }
@@ -370,7 +362,7 @@ macro_rules! conformance {
                 pages_add_up_to_full_list
                 page_past_end_is_empty;
             notifications: enqueue_notifies_workers
-                result_notifies_workers_on_request
+                result_notifies_workers
                 cancellation_notifies_workers_of_next_job
                 retry_notifies_workers
                 success_notifies_waiters

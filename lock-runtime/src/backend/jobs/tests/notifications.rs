@@ -37,7 +37,7 @@ pub(in crate::backend) async fn enqueue_notifies_workers(fixture: StoreFixture) 
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn result_notifies_workers_on_request(fixture: StoreFixture) {
+pub(in crate::backend) async fn result_notifies_workers(fixture: StoreFixture) {
     fixture.due("a").await;
     fixture.due("a").await;
     for result in [JobResult::HandedBack, again(Duration::ZERO), JobResult::Done] {

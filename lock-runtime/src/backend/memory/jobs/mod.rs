@@ -115,11 +115,7 @@ impl JobBackend for MemoryJobBackend {
     }
 
     fn settle(&self, run: &Settlement, _timeout: Duration) -> BackendFuture<'_, SettleReply> {
-        self.step(|table, now| {
-            let settled = table.settle(run.id, run.token, &run.result, now);
-            table.notifications.jobs_changed &= run.notify;
-            settled
-        })
+        self.step(|table, now| table.settle(run.id, run.token, &run.result, now))
     }
 
     fn count(&self, _timeout: Duration) -> BackendFuture<'_, JobCounts> {

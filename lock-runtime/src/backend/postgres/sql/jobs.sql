@@ -322,7 +322,7 @@ BEGIN
           WHERE kind = 'worker ' || j.namespace))
     WHERE id = j.id;
   END CASE;
-  IF has_ready AND (request->'notify')::boolean THEN
+  IF has_ready THEN
     PERFORM notify('jobs ' || j.namespace);
   END IF;
   RETURN CASE result WHEN 'exhausted' THEN result ELSE 'settled' END;

@@ -200,7 +200,7 @@ impl JobBackend for RedisJobBackend {
 
     fn settle(&self, run: &Settlement, timeout: Duration) -> BackendFuture<'_, SettleReply> {
         let (result, delay, cause, error) = run.result.parts();
-        let job = (run.id.to_string(), run.token.to_string(), u8::from(run.notify));
+        let job = (run.id.to_string(), run.token.to_string());
         let details = (result, millis(delay), cause);
         let script = self.call(&SETTLE).arg(job).arg(details).args(error.iter());
         Box::pin(self.request("settle", script, timeout, reply::settled))

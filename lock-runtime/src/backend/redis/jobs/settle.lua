@@ -1,8 +1,8 @@
--- Records a job's result. ARGV: id, token, 1 to notify the workers, result, delay, the cause of a
+-- Records a job's result. ARGV: id, token, result, delay, the cause of a
 -- death or of an unsupported job, error (optional).
 -- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
-local id, token, must_notify, result = ARGV[1], ARGV[2], ARGV[3] == '1', ARGV[4]
-local cause, error = ARGV[6], ARGV[7]
+local id, token, result = ARGV[1], ARGV[2], ARGV[3]
+local cause, error = ARGV[5], ARGV[6]
 local record = read(id)
 
 if result == 'done' then
@@ -74,12 +74,12 @@ else
   else
     end_lease(id, record, result)
     keep_only_error_of_run(record)
-    record.due, record.error = now + tonumber(ARGV[5]), error or record.error
+    record.due, record.error = now + tonumber(ARGV[4]), error or record.error
     wait(id, record, true)
     has_due = true
   end
 end
-if has_due and must_notify then
+if has_due then
   notify()
 end
 return reply
