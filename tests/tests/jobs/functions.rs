@@ -30,6 +30,7 @@ functions! {
     ship_short_delay: "order:<order>" (delay = "200ms", attempts = 3);
     ship_many_attempts: "order:<order>" (delay = "100ms", attempts = 1000);
     ship_seven_attempts: "order:<order>" (delay = "1s", attempts = 7);
+    ship_with_pause: "order:<order>" (hold_at_least = "1s");
     rebuild: "order:<order>" (coalesce, delay = "1h", attempts = 1);
     rebuild_with_retries: "order:<order>" (coalesce, delay = "1h");
     // `max_hold` makes this function lose its lease after one second.

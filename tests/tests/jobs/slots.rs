@@ -9,6 +9,7 @@ use lock_tests::common::{LONG, can_acquire};
 use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, poll_until};
 use tokio::time::{sleep, timeout};
 
+use crate::functions::{ship_short_hold, ship_with_pause};
 use crate::support::{Action, Shop, WorkerTask, counts, get_job, hold, key, ms, until_done, until_postponed};
 
 #[tokio::test]
@@ -128,4 +129,39 @@ async fn full_redis_drains() {
     guard.release().await.unwrap();
     until_done(locks, held).await;
     worker.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_with_hold_at_least_starves_no_call() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    for _ in 0..20 {
+        locks
+            .queue()
+            .enqueue(ship_with_pause(&shop, 7, "job".into(), Action::Succeed))
+            .await
+            .unwrap();
+    }
+    let _worker = shop.work(&locks);
+    sleep(ms(500)).await;
+    let _guard = hold(&locks, 7).await;
+    assert_eq!(shop.finished().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_slot_does_not_use_up_max_hold() {
+    let locks = LockManager::in_memory();
+    let (shop, guard) = (Shop::new(&locks), locks.lock("brief:7").acquire().await.unwrap());
+    let ticket = locks
+        .queue()
+        .enqueue(ship_short_hold(&shop, 7, "job".into(), Action::Sleep { ms: 800 }))
+        .await
+        .unwrap();
+    let _worker = WorkerTask::start(shop.worker(&locks).concurrency(1));
+    until_postponed(&locks, ticket).await;
+    shop.enqueue_free(8, "fills", Action::Sleep { ms: 500 }).await;
+    shop.until_running(1).await;
+    drop(guard);
+    until_done(&locks, ticket).await;
+    assert_eq!(shop.runs("job"), 1);
 }

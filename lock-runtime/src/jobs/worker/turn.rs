@@ -16,7 +16,7 @@ use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::manager::LockManager;
-use crate::options::CallOptions;
+use crate::options::{CallOptions, LeaseOptions};
 use crate::sync::Mutex;
 
 /// How long a job holds its lock idle while it waits for a slot.
@@ -65,14 +65,23 @@ impl Turn {
     }
 
     async fn begin(&self, key: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
-        let (job, options) = (&self.job, options.for_job(self.job.age));
+        // With `hold_at_least`, the previous job's lock outlasts it. Each job of a backlog would
+        // join
+        // the queue during that time, ahead of all newer calls.
+        let age = if options.hold_at_least.is_some() {
+            Duration::ZERO
+        } else {
+            self.job.age
+        };
+        let (job, options) = (&self.job, options.for_job(age));
         // The first try passes no waiter, so calls get their turns between the jobs of a backlog.
         let (mut lock, is_parked) = match self.manager.acquire(key.clone(), &options.wait(Duration::ZERO)).await {
             Err(error) if error.is_conflict() => (self.wait_for_lock(key, options).await?, true),
             acquired => (acquired?, false),
         };
         if !self.has_slot() {
-            let Ok(Some(slot)) = timeout(SLOT_TIMEOUT, self.slots.acquire(job)).await else {
+            let slot = timeout(slot_timeout(&lock.inner().options), self.slots.acquire(job)).await;
+            let Some(slot) = slot.ok().flatten().filter(|_| !self.lease.is_worker_stopping()) else {
                 drop(lock.release());
                 return Err(RunReport::Returned(JobResult::NoSlot));
             };
@@ -148,6 +157,16 @@ impl Runner for Turn {
     fn record_success(&self) {
         self.lease.record_success();
     }
+}
+
+/// A lease that ends at a fixed time must keep most of it for the body.
+fn slot_timeout(lease: &LeaseOptions) -> Duration {
+    let lifetime = if lease.renew_every.is_some() {
+        lease.max_hold
+    } else {
+        Some(lease.ttl)
+    };
+    lifetime.map_or(SLOT_TIMEOUT, |lifetime| SLOT_TIMEOUT.min(lifetime / 10))
 }
 
 /// Lengthens `delay` randomly, to spread out the retries of jobs.
