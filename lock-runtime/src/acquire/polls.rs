@@ -19,7 +19,8 @@ pub(super) struct Polls {
     /// The call's option `backoff`.
     limits: (Duration, Duration),
     backoff: JitteredBackoff,
-    is_job: bool,
+    /// True for a job, while it may poll less often behind one holder.
+    slows_down: bool,
     /// The owner token that the last refusal named, and when a refusal first named it.
     last_holder: (String, BootInstant),
 }
@@ -30,14 +31,14 @@ impl Polls {
         Self {
             limits,
             backoff: JitteredBackoff::new(limits.0, limits.1),
-            is_job: options.job_age.is_some(),
+            slows_down: options.job_age.is_some(),
             last_holder: (String::new(), BootInstant::NEVER),
         }
     }
 
     /// Returns the longest interval after a poll at `now`. A job slows down behind one holder.
     fn longest(&self, now: BootInstant) -> Duration {
-        if !self.is_job {
+        if !self.slows_down {
             return self.limits.1;
         }
         (now.since(self.last_holder.1) / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)
@@ -59,10 +60,12 @@ impl Polls {
     ) -> Duration {
         let has_moved = self.last_holder.0 != token_of(&holder.value);
         if has_moved {
+            // Without notifications, a job that sleeps would miss each of its turns on a busy lock.
+            self.slows_down &= self.last_holder.0.is_empty() || !matches!(coverage, Some(Coverage::OwnProcess));
             self.last_holder = (token_of(&holder.value).to_owned(), timing.replied);
         }
         let mut delay = match coverage {
-            _ if self.is_job => self.longest(timing.sent),
+            _ if self.slows_down => self.longest(timing.sent),
             None => self.backoff.next(),
             // A poll in flight delays the reaction to a notification, so poll less often.
             Some(Coverage::All) => self.limits.1,

@@ -337,3 +337,30 @@ async fn removed_waiter_is_no_longer_successor_of_release() {
     let _removed = acquirer.queues.with(|queues| queues.remove_if(|_| true));
     assert!(successor.waiter.upgrade().is_none());
 }
+
+#[cfg(feature = "queue")]
+#[test]
+fn job_slows_down_unless_it_could_miss_its_turns() {
+    let options =
+        crate::options::ResolvedOptions::new(&waiting(LONG).for_job(ms(0)), LONG, None, &Key::from("k")).unwrap();
+    for (coverage, slows_down_again) in [(Coverage::All, true), (Coverage::OwnProcess, false)] {
+        let mut polls = Polls::new(&options);
+        let mut delay = |token: &str, seconds: u64| {
+            let now = crate::background::clock::BootInstant::from_nanos(seconds * 1_000_000_000);
+            let (timing, sleep) = (
+                crate::acquire::grant::Timing {
+                    sent: now,
+                    replied: now,
+                },
+                polls.sleep(now),
+            );
+            polls.delay(&StoredLock::new(token.to_owned(), None), timing, Some(coverage), sleep)
+        };
+        assert_eq!(
+            [0, 8, 100].map(|seconds| delay("first", seconds)),
+            [500, 2_000, 15_000].map(ms)
+        );
+        assert!(delay("second", 115) <= ms(500));
+        assert_eq!(delay("second", 130) > ms(500), slows_down_again);
+    }
+}

@@ -21,7 +21,7 @@ use super::client::endpoint::ServerLocator;
 use super::client::error::without_name;
 use super::reply::grant_message;
 use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
-use crate::backend::{BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
+use crate::backend::{BoxFuture, Claim, Coverage, Notification, REPLY_TIMEOUT, Subscription};
 use crate::background::runtime::RuntimeRef;
 use crate::sync::Mutex;
 
@@ -39,7 +39,8 @@ pub(super) struct Subscriptions {
     channels: Mutex<Channels>,
     /// Tells the connection task that `channels` has changed.
     changed: Notify,
-    has_warned: AtomicBool,
+    /// True once the server has denied a subscription for lack of permission.
+    is_denied: AtomicBool,
 }
 
 #[derive(Default)]
@@ -67,7 +68,7 @@ impl Subscriptions {
             granted_channel,
             channels: Mutex::default(),
             changed: Notify::new(),
-            has_warned: AtomicBool::new(false),
+            is_denied: AtomicBool::new(false),
         }
     }
 
@@ -292,7 +293,7 @@ async fn update_subscriptions(
         }
         Ok(Err(error)) => {
             let reason = without_name(&error);
-            if error.code() == Some("NOPERM") && !subscriptions.has_warned.swap(true, Ordering::Relaxed) {
+            if error.code() == Some("NOPERM") && !subscriptions.is_denied.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     reason,
                     "the Redis user lacks permission to subscribe, so waiters and workers fall back to slower polling; \
@@ -350,6 +351,14 @@ pub(super) struct ClaimSubscription {
 }
 
 impl Subscription for ClaimSubscription {
+    fn coverage(&self) -> Coverage {
+        if self.channel.subscriptions.is_denied.load(Ordering::Relaxed) {
+            Coverage::OwnProcess
+        } else {
+            Coverage::ThisLibrary
+        }
+    }
+
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         self.channel.ready()
     }
