@@ -372,6 +372,12 @@ impl<'a> AcquireCall<'a> {
         // A call that reserves free keys must show that it is alive.
         let reserves = self.keys.are_several() && waits_for == WaitsFor::All;
         let may_sleep = !reserves && self.acquirer.queues.with(|queues| queues.all_are_patient(self.id));
+        let to = match self.queue_key() {
+            Some(index) if !self.acquirer.queues.has_positions => SubscribeTo::Release(self.keys.all()[index].name()),
+            _ => SubscribeTo::Grant(claim),
+        };
+        // Subscribe before the request, so that the call misses no later release.
+        let subscription = context.backend.subscribe(to);
         let request = QueueRequest {
             request_number: self.position.as_ref().map_or(1, |last| last.request.request_number + 1),
             fences: if may_hand_off { calls.min(MAX_FENCES) } else { 1 },
@@ -384,20 +390,15 @@ impl<'a> AcquireCall<'a> {
             position_ttl,
             arrival: self.contended.arrival.filter(|_| self.keys.are_several()),
             sleep: if may_sleep {
-                self.polls.sleep(now)
+                self.polls.sleep(now, subscription.coverage())
             } else {
                 Duration::ZERO
             },
             waits_for,
             only_looks: false,
         };
-        let to = match self.queue_key() {
-            Some(index) if !self.acquirer.queues.has_positions => SubscribeTo::Release(self.keys.all()[index].name()),
-            _ => SubscribeTo::Grant(claim),
-        };
         Box::new(Position {
-            // Subscribe before the request, so that the call misses no later release.
-            subscription: context.backend.subscribe(to),
+            subscription,
             claim: claim.clone(),
             request,
             sent: now,

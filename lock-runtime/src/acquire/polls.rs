@@ -36,17 +36,19 @@ impl Polls {
         }
     }
 
-    /// Returns the longest interval after a poll at `now`. A job slows down behind one holder.
-    fn longest(&self, now: BootInstant) -> Duration {
-        if !self.slows_down {
-            return self.limits.1;
+    /// Returns the longest interval after a poll at `now`.
+    fn longest(&self, now: BootInstant, coverage: Option<Coverage>) -> Duration {
+        match coverage {
+            _ if !self.slows_down => self.limits.1,
+            Some(Coverage::All) => MAX_JOB_INTERVAL,
+            // Only a poll may find the release, so add no more than a quarter to the wait.
+            _ => (now.since(self.last_holder.1) / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL),
         }
-        (now.since(self.last_holder.1) / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)
     }
 
     /// Returns how much longer than [`MAX_POLL_INTERVAL`] a patient waiter may sleep after a poll.
-    pub(super) fn sleep(&self, now: BootInstant) -> Duration {
-        self.longest(now).saturating_sub(MAX_POLL_INTERVAL)
+    pub(super) fn sleep(&self, now: BootInstant, coverage: Coverage) -> Duration {
+        self.longest(now, Some(coverage)).saturating_sub(MAX_POLL_INTERVAL)
     }
 
     /// `coverage` is `None` if the waiter has no position on the server. `sleep` is what its
@@ -65,7 +67,7 @@ impl Polls {
             self.last_holder = (token_of(&holder.value).to_owned(), timing.replied);
         }
         let mut delay = match coverage {
-            _ if self.slows_down => self.longest(timing.sent),
+            _ if self.slows_down => self.longest(timing.sent, coverage),
             None => self.backoff.next(),
             // A poll in flight delays the reaction to a notification, so poll less often.
             Some(Coverage::All) => self.limits.1,

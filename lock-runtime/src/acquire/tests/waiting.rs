@@ -341,9 +341,9 @@ async fn removed_waiter_is_no_longer_successor_of_release() {
 #[cfg(feature = "queue")]
 #[test]
 fn job_slows_down_unless_it_could_miss_its_turns() {
-    let options =
-        crate::options::ResolvedOptions::new(&waiting(LONG).for_job(ms(0)), LONG, None, &Key::from("k")).unwrap();
-    for (coverage, slows_down_again) in [(Coverage::All, true), (Coverage::OwnProcess, false)] {
+    let options = CallOptions::retry().wait(LONG).for_job(ms(0));
+    let options = crate::options::ResolvedOptions::new(&options, LONG, None, &Key::from("k")).unwrap();
+    for (coverage, slows_down_again) in [(Coverage::ThisLibrary, true), (Coverage::OwnProcess, false)] {
         let mut polls = Polls::new(&options);
         let mut delay = |token: &str, seconds: u64| {
             let now = crate::background::clock::BootInstant::from_nanos(seconds * 1_000_000_000);
@@ -352,7 +352,7 @@ fn job_slows_down_unless_it_could_miss_its_turns() {
                     sent: now,
                     replied: now,
                 },
-                polls.sleep(now),
+                polls.sleep(now, coverage),
             );
             polls.delay(&StoredLock::new(token.to_owned(), None), timing, Some(coverage), sleep)
         };
