@@ -20,7 +20,7 @@ use crate::lease::reentrancy::current;
 /// Run [`Tie::SQL`] as the first statement of the transaction. If another holder has taken over the
 /// lock, the statement fails and the transaction cannot commit. Otherwise nobody can take over the
 /// lock until the transaction ends. [`guide::protecting_data`](crate::guide::protecting_data) has
-/// the code for tokio-postgres and diesel-async.
+/// the code for SeaORM, diesel-async and tokio-postgres.
 #[derive(Clone)]
 #[must_use = "a tie has no effect until you run `Tie::SQL` in the transaction"]
 pub struct Tie {
