@@ -35,10 +35,23 @@ async fn standby_is_silent_until_release() {
             requests() == before
         })
         .await;
-        leader.release().await.unwrap();
+        if topology == Topology::Redlock {
+            assert!(fixture.another_manager().force_release("leader").await.unwrap());
+        } else {
+            leader.release().await.unwrap();
+        }
         assert!(soon(topology.name(), standby.changed()).await);
     };
-    futures_util::future::join_all([Topology::Redis, Topology::Cluster, Topology::Postgres].map(check)).await;
+    futures_util::future::join_all(
+        [
+            Topology::Redis,
+            Topology::Cluster,
+            Topology::Redlock,
+            Topology::Postgres,
+        ]
+        .map(check),
+    )
+    .await;
 }
 
 #[tokio::test]

@@ -63,31 +63,11 @@ impl Admin for RedisBackend {
     }
 
     fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
-        let ForceRelease { name, by, only } = request;
-        Box::pin(async move {
-            // Read the value first and release only that lease, so that a retried request cannot
-            // release the next holder's lease.
-            let deadline = self.deadline(timeout)?;
-            let holder = self.read_value(name, &deadline).await?;
-            let Some(value) = reply::raw_value(&holder)? else {
-                return Ok(false);
-            };
-            if let Some(only) = only {
-                // Compare `only` with the oldest holder, which is the one that the operator saw in
-                // `list` or `inspect`. A shared lock's `value` may name a different holder.
-                let shown = self.read_lock(name, None, &deadline).await?;
-                if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
-                    return Ok(false);
-                }
-            }
-            self.record_forced_release(name, &holder, by, &deadline.within(deadline.left() / 2))
-                .await;
-            let script = self.release_with_queue(name, value, AfterRelease::Nothing).arg("force");
-            let release = || self.release_exclusive(name, &script, value, AfterRelease::Nothing, &deadline);
-            // Return `true` for any reply that is not an error. Whether this request released the
-            // lock, or found it missing or held by another claim, the lease `value` has ended.
-            retry_transient(&deadline, release).await.map(|_| true)
-        })
+        let script = move |value: &[u8]| {
+            self.release_with_queue(request.name, value, AfterRelease::Nothing)
+                .arg("force")
+        };
+        Box::pin(self.force_release_by(request, script, timeout))
     }
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
@@ -103,6 +83,39 @@ impl Admin for RedisBackend {
 }
 
 impl RedisBackend {
+    /// Ends the current holder's lease. `script` builds the release of the lock with that value.
+    pub(super) async fn force_release_by(
+        &self,
+        request: ForceRelease<'_>,
+        script: impl FnOnce(&[u8]) -> ScriptCall,
+        timeout: Duration,
+    ) -> BackendResult<bool> {
+        let ForceRelease { name, by, only } = request;
+
+        // Read the value first and release only that lease, so that a retried request cannot
+        // release the next holder's lease.
+        let deadline = self.deadline(timeout)?;
+        let holder = self.read_value(name, &deadline).await?;
+        let Some(value) = reply::raw_value(&holder)? else {
+            return Ok(false);
+        };
+        if let Some(only) = only {
+            // Compare `only` with the oldest holder, which is the one that the operator saw in
+            // `list` or `inspect`. A shared lock's `value` may name a different holder.
+            let shown = self.read_lock(name, None, &deadline).await?;
+            if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
+                return Ok(false);
+            }
+        }
+        self.record_forced_release(name, &holder, by, &deadline.within(deadline.left() / 2))
+            .await;
+        let script = script(value);
+        let release = || self.release_exclusive(name, &script, value, AfterRelease::Nothing, &deadline);
+        // Return `true` for any reply that is not an error. Whether this request released the
+        // lock, or found it missing or held by another claim, the lease `value` has ended.
+        retry_transient(&deadline, release).await.map(|_| true)
+    }
+
     /// Reads the lock's complete value. It is not truncated, because a release must send the exact
     /// value back to the server.
     pub(super) async fn read_value(&self, name: &str, deadline: &Deadline) -> BackendResult<Value> {

@@ -15,7 +15,8 @@ use super::{no_majority, quorum};
 use crate::backend::redis::admin::new_names;
 #[cfg(feature = "__admin")]
 use crate::backend::redis::namespaces;
-use crate::backend::{Admin, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease};
+use crate::backend::redis::release::{Wake, release_script};
+use crate::backend::{Admin, AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease};
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Backend, Search, SearchPage};
 #[cfg(feature = "__admin")]
@@ -57,7 +58,19 @@ impl Admin for RedlockBackend {
     fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
             let members = self.0.members.iter();
-            let replies = join_all(members.map(|member| member.force_release(request, timeout))).await;
+            let replies = join_all(members.map(|member| {
+                let script = move |value: &[u8]| {
+                    release_script(
+                        member.names(),
+                        request.name,
+                        value,
+                        AfterRelease::Nothing,
+                        Wake::Waiters,
+                    )
+                };
+                member.force_release_by(request, script, timeout)
+            }))
+            .await;
             quorum::any_deleted(replies, self.0.quorum())
         })
     }
