@@ -70,7 +70,7 @@ pub(crate) struct ManagerContext {
     pub(crate) shutdown_started: CancellationToken,
     /// True once a shutdown has refused a call of the application. A job or a tick may have spawned
     /// that call, and then fails because of the shutdown.
-    pub(crate) has_refused_call: AtomicBool,
+    has_refused_call: AtomicBool,
     /// Counts the leases that are not yet lost or released, which a shutdown's grace period waits
     /// for. Closed when a shutdown begins.
     pub(crate) held_leases: TaskTracker,
@@ -116,6 +116,10 @@ impl ManagerContext {
             Caller::Outside => self.held_leases.is_closed(),
             Caller::InBody => self.tasks.is_closed(),
         }
+    }
+
+    pub(crate) fn record_refused_call(&self) {
+        self.has_refused_call.store(true, Ordering::Release);
     }
 
     /// Returns true if a shutdown may be the cause of a run's error or panic, so that the run uses

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::candidate::{Candidate, until_shutdown};
 use crate::error::LockError;
-use crate::lease::{Lease, run};
+use crate::lease::{Lease, reentrancy, run};
 use crate::request::LockRequest;
 
 impl LockRequest {
@@ -67,6 +67,9 @@ impl LockRequest {
             }
         };
         let ended = until_shutdown(&context, leading).await;
+        if ended.is_none() && reentrancy::current().is_some() {
+            context.record_refused_call();
+        }
         ended.unwrap_or(Err(LockError::ShutDown { key: Some(key) }))
     }
 }

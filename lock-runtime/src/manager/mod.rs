@@ -11,7 +11,6 @@ use std::fmt;
 use std::future::{Future, ready};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -453,7 +452,7 @@ impl ManagerInner {
             Ok(Acquisition::Cached(_)) => metrics.discard(),
             Err(error) => {
                 if matches!(error, LockError::ShutDown { .. }) && options.lease.stopped_by == StoppedBy::Caller {
-                    self.context.has_refused_call.store(true, Ordering::Release);
+                    self.context.record_refused_call();
                 }
                 metrics.finish(Err(error));
                 telemetry::conflict(error, self.context.redact_keys);

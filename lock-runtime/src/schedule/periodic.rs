@@ -58,6 +58,7 @@ impl LockRequest {
     ///
     /// A run that crashes, or whose future is dropped, counts as an attempt. A run that
     /// [`shutdown`](crate::LockManager::shutdown) stops does not, so end a schedule with that.
+    /// Neither does a run that fails after the shutdown has refused a call, which may be the cause.
     ///
     /// An outage just before the run can also use up an attempt. With a limit of 1, the tick may
     /// then not run at all.

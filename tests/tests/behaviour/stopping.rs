@@ -289,14 +289,17 @@ async fn closure_is_told_when_its_leader_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn failure_during_grace_uses_attempt_unless_shutdown_has_refused_call() {
-    for (spawns_call, expected_runs) in [(false, 1), (true, 2)] {
+    for (inner, expected_runs) in [("nested", 1), ("spawned", 2), ("leader", 2)] {
         let (fixture, runs) = (Fixture::memory().await, Count::default());
         for locks in [fixture.manager(), fixture.another_manager()] {
             let schedule = locks.lock("sweep").attempts(1).every(DECADES, async |_| {
                 runs.add();
                 tokio::time::sleep(ms(200)).await;
-                if spawns_call {
-                    spawn(locks.lock("inner").run(async {})).await.unwrap()?;
+                let request = locks.lock("inner");
+                match inner {
+                    "nested" => request.run(async {}).await?,
+                    "spawned" => spawn(request.run(async {})).await.unwrap()?,
+                    _ => request.lead(|_| async {}).await?,
                 }
                 Err::<(), _>(LockError::unavailable("its own error"))
             });
