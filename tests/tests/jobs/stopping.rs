@@ -92,6 +92,21 @@ async fn worker_stopped_during_poll_returns_leased_jobs() {
 }
 
 #[tokio::test]
+async fn shutdown_during_poll_returns_leased_jobs() {
+    let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
+    let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
+    let ticket = shop.enqueue_free(7, "leased too late", Action::Succeed).await;
+    proxy.freeze_after_the(1, POLL);
+    let _worker = shop.work(fixture.manager());
+    eventually("the worker polls", BELOW_POLL_INTERVAL, async || proxy.is_frozen()).await;
+    tokio::join!(fixture.manager().shutdown(ms(0)), async {
+        tokio::time::sleep(ms(100)).await;
+        proxy.thaw();
+    });
+    until_returned(fixture.another_manager(), ticket).await;
+}
+
+#[tokio::test]
 async fn job_is_done_if_worker_is_dropped_before_release() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(1)).await;

@@ -326,6 +326,8 @@ impl<'a> Poller<'a> {
 /// and returns the jobs to the queue.
 async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> BackendResult<PollReply> {
     let (owner, sent) = (Arc::clone(leases), leases.client.background.clock.now());
+    // A shutdown must wait for the reply, so that its jobs are returned.
+    let unfinished = leases.client.context.tasks.token();
     let reply = leases.client.request_with(
         CALLER_TIMEOUT,
         move |store, timeout| store.lease(&request, timeout),
@@ -335,6 +337,7 @@ async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> Backe
                 .into_iter()
                 .map(|job| (JobLease::new(&owner, &job, sent), job))
                 .collect();
+            drop(unfinished);
             PollReply { reply, leased }
         },
     );
