@@ -39,12 +39,12 @@ async fn job_that_is_cancelled_while_it_waits_never_starts() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let (worker, guard) = (shop.work(locks), hold(fixture.another_manager(), 7).await);
         let first = shop.enqueue(7, "cancelled", Action::Succeed).await;
-        let second = shop.enqueue(7, "second", Action::Succeed).await;
         until_postponed(locks, first).await;
         assert_eq!(get_job(locks, first).await.state(), JobState::Due);
         assert_eq!(locks.queue().cancel(first).await.unwrap(), Cancellation::Cancelled);
         guard.release().await.unwrap();
-        until_done(locks, second).await;
+        // This waits behind the cancelled job, whose worker has not heard of the cancellation.
+        until_done(locks, shop.enqueue_free(7, "second", Action::Succeed).await).await;
         worker.stop().await;
         assert_eq!(shop.started(), ["second"]);
     })
@@ -164,4 +164,23 @@ async fn wait_for_slot_does_not_use_up_max_hold() {
     drop(guard);
     until_done(&locks, ticket).await;
     assert_eq!(shop.runs("job"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_jobs_do_not_pile_up_in_wait_queue() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    let (_worker, guard) = (
+        WorkerTask::start(shop.worker(&locks).concurrency(1)),
+        hold(&locks, 7).await,
+    );
+    for _ in 0..5 {
+        let ticket = shop.enqueue(7, "cancelled", Action::Succeed).await;
+        sleep(ms(50)).await;
+        assert_eq!(locks.queue().cancel(ticket).await.unwrap(), Cancellation::Cancelled);
+    }
+    shop.enqueue_free(8, "fills", Action::Hang).await;
+    shop.until_running(1).await;
+    drop(guard);
+    assert!(timeout(ms(1_000), hold(&locks, 7)).await.is_ok());
 }

@@ -99,3 +99,44 @@ fn prepared_job_must_be_exactly_one_direct_call() {
     let both = async { call(1).await.and(call(2).await) };
     assert_says(&PreparedJob::new(both).unwrap_err(), "expected one call");
 }
+
+#[tokio::test]
+async fn backlog_whose_ties_outlast_their_jobs_starves_no_call() {
+    use lock_tests::{TIMEOUT, eventually, spawn};
+
+    #[distributed_lock(key = "a", on_conflict = "queue")]
+    async fn leave_open(#[state] client: &std::sync::Arc<tokio_postgres::Client>) -> Result<(), LockError> {
+        client.batch_execute("BEGIN").await.unwrap();
+        run_tie(client, &lock_runtime::postgres::Tie::current()?).await.unwrap();
+        Ok(())
+    }
+    let fixture = lock_tests::Fixture::postgres().await;
+    let (locks, client) = (fixture.manager(), std::sync::Arc::new(session(fixture.url(), "").await));
+    let mut tickets = Vec::new();
+    for _ in 0..3 {
+        tickets.push(locks.queue().enqueue(leave_open(&client)).await.unwrap());
+    }
+    spawn(
+        locks
+            .worker()
+            .state(client.clone())
+            .run_until(std::future::pending::<()>()),
+    );
+    locks.queue().wait(tickets[0]).await.unwrap();
+    lock_tests::until_waited_for(locks, "a").await;
+    let call = spawn(fixture.another_manager().lock("a").acquire());
+    for ticket in &tickets[..2] {
+        locks.queue().wait(*ticket).await.unwrap();
+        let both_wait = async || {
+            locks
+                .inspect("a")
+                .await
+                .unwrap()
+                .is_some_and(|holder| holder.waiters() == 2)
+        };
+        eventually("the call and the next job wait", TIMEOUT, both_wait).await;
+        client.batch_execute("COMMIT").await.unwrap();
+    }
+    let _guard = call.await.unwrap().unwrap();
+    assert!(locks.queue().get(tickets[2]).await.unwrap().is_some());
+}

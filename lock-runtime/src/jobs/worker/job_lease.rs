@@ -35,8 +35,9 @@ pub(super) struct JobLeases {
     pub(super) lease: Duration,
     /// The job leases to extend, by job id and token, each with its [`JobLease::recalled`].
     held: Mutex<BTreeMap<(Uuid, Uuid), CancellationToken>>,
-    /// The same signals of the parked jobs, by the time of their lease and its token.
-    parked: Mutex<BTreeMap<(BootInstant, Uuid), CancellationToken>>,
+    /// The groups and the same signals of the parked jobs, by the time of their lease and its
+    /// token.
+    parked: Mutex<BTreeMap<(BootInstant, Uuid), (String, CancellationToken)>>,
     settling: TaskTracker,
     stopping: CancellationToken,
 }
@@ -169,8 +170,8 @@ impl JobLease {
     /// Tells the backend that the job waits for its lock, and returns when it must stop waiting.
     ///
     /// Cancel safe: the backend ignores a request that arrives after [`start`](Self::start).
-    pub(super) async fn park(&self) -> Result<(), LockError> {
-        let _parked = Parked::new(self);
+    pub(super) async fn park(&self, group: &str) -> Result<(), LockError> {
+        let _parked = Parked::new(self, group);
         let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
         let request = client.request(move |store, timeout| store.park(id, token, lease, timeout));
         let is_parked = self.recalled.run_until_cancelled(request).await.unwrap_or(Ok(false));
@@ -248,16 +249,25 @@ struct Parked<'a>(&'a JobLease);
 impl<'a> Parked<'a> {
     /// Above the limit, the oldest job has to go. If the newest did, jobs behind long holds could
     /// keep it out for ever.
-    fn new(lease: &'a JobLease) -> Self {
+    fn new(lease: &'a JobLease, group: &str) -> Self {
         let mut parked = lease.leases.parked.lock();
-        let oldest = if parked.len() >= MAX_PARKED {
-            parked.pop_first()
-        } else {
-            None
+        // Only the first job of a group is leased, so an earlier one has been cancelled or has
+        // ended.
+        let stale = parked
+            .iter()
+            .find(|(_, (other, _))| other == group)
+            .map(|(place, _)| *place);
+        let displaced = match stale {
+            Some(place) => parked.remove(&place),
+            None if parked.len() >= MAX_PARKED => parked.pop_first().map(|(_, oldest)| oldest),
+            None => None,
         };
-        parked.insert((lease.requested, lease.token), lease.recalled.clone());
+        parked.insert(
+            (lease.requested, lease.token),
+            (group.to_owned(), lease.recalled.clone()),
+        );
         drop(parked);
-        if let Some((_, recalled)) = oldest {
+        if let Some((_, recalled)) = displaced {
             recalled.cancel();
         }
         Self(lease)

@@ -10,6 +10,7 @@ use super::job_lease::JobLease;
 use super::slots::{Slot, Slots};
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::backend::{BackendResult, BoxFuture};
+use crate::holder::Holder;
 use crate::jobs::declare::run::{RunReport, Runner};
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
@@ -65,18 +66,20 @@ impl Turn {
     }
 
     async fn begin(&self, key: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
-        // With `hold_at_least`, the previous job's lock outlasts it. Each job of a backlog would
-        // join
-        // the queue during that time, ahead of all newer calls.
-        let age = if options.hold_at_least.is_some() {
-            Duration::ZERO
-        } else {
-            self.job.age
-        };
-        let (job, options) = (&self.job, options.for_job(age));
+        let (job, options) = (&self.job, options.for_job(self.job.age));
         // The first try passes no waiter, so calls get their turns between the jobs of a backlog.
         let (mut lock, is_parked) = match self.manager.acquire(key.clone(), &options.wait(Duration::ZERO)).await {
-            Err(error) if error.is_conflict() => (self.wait_for_lock(key, options).await?, true),
+            Err(error) if error.is_conflict() => {
+                // The previous job's lock may outlast it. Each job of a backlog would join the
+                // queue during that time, ahead of all newer calls.
+                let outlasts = options.hold_at_least.is_some() || error.holder().and_then(Holder::open_tie).is_some();
+                let options = if outlasts {
+                    options.for_job(Duration::ZERO)
+                } else {
+                    options
+                };
+                (self.wait_for_lock(key, options).await?, true)
+            }
             acquired => (acquired?, false),
         };
         if !self.has_slot() {
@@ -117,7 +120,7 @@ impl Turn {
         tokio::select! {
             biased;
             never = free_slot => never,
-            recalled = self.lease.park() => Err(recalled.map_or_else(RunReport::from, |()| self.returned())),
+            recalled = self.lease.park(&self.job.group) => Err(recalled.map_or_else(RunReport::from, |()| self.returned())),
             lock = self.manager.acquire(key, &options.wait_forever()) => Ok(lock?),
         }
     }
