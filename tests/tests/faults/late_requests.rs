@@ -7,7 +7,7 @@ use lock_runtime::{LockError, LockGuard, LockManager};
 use lock_tests::common::{LONG, ms};
 use lock_tests::{Fixture, Proxy, RedisServer, SOON, TIMEOUT, Topology, eventually, spawn, until_renewed, within};
 
-use crate::support::{CALL_TIMEOUT, behind_proxy, wakeup_channel};
+use crate::support::{CALL_TIMEOUT, behind_proxy};
 
 /// Holds back the first acquire until its retry has succeeded and `end` has ended that lease. Asserts
 /// that the late acquire leaves no lock.
@@ -175,8 +175,8 @@ async fn resent_force_release_does_not_affect_next_holder() {
     // Loads the scripts of `force_release` into the server.
     let _another = direct.lock("another").ttl(LONG).acquire().await.unwrap();
     assert!(operator.force_release("another").await.unwrap());
-    // The channel name appears only in the release request. Drop its reply, and hold back its retry.
-    let release = wakeup_channel("job");
+    // Only the release request has the lock's value. Drop its reply, and hold back its retry.
+    let release = server.cli(&["GET", "lock:job"]);
     proxy.lose_reply_and_freeze(&release);
     let forced = spawn(async move { operator.force_release("job").await });
     let next = direct.lock("job").ttl(LONG).wait(TIMEOUT);

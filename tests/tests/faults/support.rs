@@ -64,11 +64,6 @@ pub(crate) async fn until_subscribed(server: &RedisServer, key: &str) {
     eventually("the waiter has subscribed", TIMEOUT, has_subscribed).await;
 }
 
-/// Returns the channel that notifies the waiters for `key`.
-pub(crate) fn wakeup_channel(key: &str) -> String {
-    format!("lock:distributed-lock:free:{key}")
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Policy {
     Fail,

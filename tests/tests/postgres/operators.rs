@@ -138,7 +138,7 @@ async fn running_job_keeps_lease_while_its_row_is_locked() {
         .state(Arc::clone(&gate));
     let _worker = spawn(worker.run_until(std::future::pending::<()>()));
     let job = |column| sql(&fixture, &format!("SELECT {column} FROM distributed_lock.job"));
-    eventually("the start", TIMEOUT, async || job("is_started") == "t").await;
+    eventually("the start", TIMEOUT, async || job("state") == "running").await;
     let operator = session(fixture.url(), "BEGIN; SELECT FROM distributed_lock.job FOR UPDATE").await;
     eventually("the row is out of date", TIMEOUT, async || {
         job("state_at < now()") == "t"
