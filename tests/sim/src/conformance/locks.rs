@@ -203,7 +203,7 @@ pub(super) fn others() -> Vec<Case> {
 pub(super) fn results() -> Vec<Case> {
     let remember = |claim: &str, result: &str, ttl: &str| {
         let keys = ["lock:a", "waiters", "holders", "fences", "result"];
-        eval("release", &keys, &[claim, "0", "", "result", result, ttl])
+        eval("release", &keys, &[claim, "0", "result", result, ttl])
     };
     vec![
         Case::new(

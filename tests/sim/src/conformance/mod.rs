@@ -234,7 +234,7 @@ pub fn library_script(name: &str) -> String {
     // The statics are private. Their declarations say which files make up each script.
     let (module, start) = (read("../scripts.rs"), format!("static {}:", name.to_uppercase()));
     let between = |start: &str, end| module.split_once(start).and_then(|(_, rest)| rest.split(end).next());
-    let libraries = between("(with_wait_queues, $entry:literal)", "$entry").expect("the rule of the macro");
+    let libraries = between("(with_wait_queues, $($entry:literal),+)", "$entry").expect("the rule of the macro");
     let declaration = between(&start, ";")
         .expect(&start)
         .replace("with_wait_queues", libraries);

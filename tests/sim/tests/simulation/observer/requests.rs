@@ -320,7 +320,7 @@ async fn checker_accepts_grant_to_waiter_by_release() {
         &[&keys[..], &[MINE, "5000", "1", "0", "0"], &position].concat(),
     );
     world.prepare_fence(fence);
-    world.send_script("release", 4, &[&keys[..], &[THEIRS, "0", "free"]].concat());
+    world.send_script("release", 4, &[&keys[..], &[THEIRS, "0"]].concat());
     world.hold(0, &guard);
     assert_violations(&world.observer, &[]);
 }
