@@ -184,8 +184,13 @@ impl Case {
             soon(name, shutdown).await.unwrap();
         }
         free_soon(&other, name).await;
-        assert_eq!(self.has_logged("lease lost"), is_lost, "{name}");
-        assert_eq!(self.has_logged("cancelled halfway"), is_cancelled, "{name}");
+        for (warning, is_expected) in [("lease lost", is_lost), ("cancelled halfway", is_cancelled)] {
+            if is_expected {
+                self.until_logged(warning).await;
+            } else {
+                assert!(!self.has_logged(warning), "{name}: {warning}");
+            }
+        }
 
         // Another process repeats the work, unless its only attempt is used.
         let runs = self.runs.get();
