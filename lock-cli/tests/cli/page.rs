@@ -109,13 +109,13 @@ async fn read_only_page_shows_waiters_and_jobs_without_buttons() {
 async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
+    let ticket = locks.queue().enqueue(remind(&locks, 7)).await.unwrap();
+    fail_once(&locks, ticket).await;
     let mut guards = Vec::new();
     for id in 1_000..2_000 {
         guards.push(locks.lock(format!("mail:{id}")).acquire().await.unwrap());
         enqueue(&locks, id).await;
     }
-    let ticket = locks.queue().enqueue(remind(&locks, 7)).await.unwrap();
-    fail_once(&locks, ticket).await;
     enqueue(&locks, 7).await;
     failing_schedule(&locks, "report");
     spawn(locks.lock("sweep").every(DECADES, async |_| Ok::<_, String>(())));
