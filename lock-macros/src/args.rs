@@ -12,7 +12,7 @@ use syn::parse::{ParseStream, Parser};
 use syn::{Expr, Ident, LitStr, Path, Token, token};
 
 /// All options, in the order of the documentation.
-pub(crate) const OPTIONS: [&str; 23] = [
+pub(crate) const OPTIONS: [&str; 24] = [
     "key",
     "keys",
     "ttl",
@@ -23,7 +23,8 @@ pub(crate) const OPTIONS: [&str; 23] = [
     "permits",
     "once",
     "fingerprint",
-    "delay",
+    "retry_delay",
+    "retry_if",
     "attempts",
     "coalesce",
     "formerly",
@@ -54,7 +55,8 @@ pub(crate) struct Args {
     pub(crate) permits: Option<Given<Permits>>,
     pub(crate) once: Option<Given<Time>>,
     pub(crate) fingerprint: Option<Given<Expr>>,
-    pub(crate) delay: Option<Given<Time>>,
+    pub(crate) retry_delay: Option<Given<Time>>,
+    pub(crate) retry_if: Option<Given<Expr>>,
     pub(crate) attempts: Option<Given<u32>>,
     pub(crate) coalesce: Option<Given<bool>>,
     pub(crate) formerly: Option<Given<Vec<LitStr>>>,
@@ -140,6 +142,11 @@ fn unknown_option(name: &str) -> String {
             "unknown option `{name}`: `#[distributed_lock]` does not schedule calls; for a periodic job, write \
              `manager.lock(\"sweep\").every(period, |tick| async {{ … }}).await`"
         ),
+        "delay" => {
+            "unknown option `delay`: for the time before a job's first retry, write `retry_delay`; to run a job \
+             later, write `queue.enqueue(call).delay(…)`"
+                .to_owned()
+        }
         _ => format!("unknown option `{name}`{}", suggest(name, "options are", OPTIONS)),
     }
 }
@@ -212,7 +219,8 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
         "permits" => args.permits = given(name, value, option_value::permits, errors),
         "once" => args.once = given(name, value, option_value::once, errors),
         "fingerprint" => args.fingerprint = given(name, value, option_value::fingerprint, errors),
-        "delay" => args.delay = given(name, value, option_value::duration, errors),
+        "retry_delay" => args.retry_delay = given(name, value, option_value::duration, errors),
+        "retry_if" => args.retry_if = given(name, value, option_value::predicate, errors),
         "attempts" => args.attempts = given(name, value, option_value::attempts, errors),
         "coalesce" => args.coalesce = given(name, value, option_value::flag, errors),
         "formerly" => args.formerly = given(name, value, option_value::texts, errors),
@@ -303,7 +311,7 @@ mod tests {
     fn every_option_is_parsed() {
         let args = good(quote! {
             key = "k", keys = ids, ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
-            fingerprint = body, delay = "4s", attempts = 5,
+            fingerprint = body, retry_delay = "4s", retry_if = is_transient, attempts = 5,
             coalesce, formerly = ["a::b", "a::c"], renew = "3s", max_hold = "1m", hold_at_least = "2s", on_lost = "continue", compensate = undo(), reentrant, error = refuse, manager = self.locks,
             crate = ::locks,
         });
@@ -319,7 +327,7 @@ mod tests {
         assert!(value(args.shared));
         assert!(matches!(value(args.permits), Permits::Number(3)));
         assert_eq!(constant(args.once), Duration::from_secs(24 * 3600));
-        assert_eq!(constant(args.delay), Duration::from_secs(4));
+        assert_eq!(constant(args.retry_delay), Duration::from_secs(4));
         assert_eq!(value(args.attempts), 5);
         let formerly: Vec<String> = value(args.formerly).iter().map(LitStr::value).collect();
         assert_eq!(formerly, ["a::b", "a::c"]);
@@ -355,7 +363,7 @@ mod tests {
         let args = good(quote!(
             ttl = settings.ttl,
             wait = WAIT,
-            delay = delay(),
+            retry_delay = retry_delay(),
             renew = self.ttl / 4,
             max_hold = 2 * x
         ));
@@ -364,7 +372,7 @@ mod tests {
             value(args.wait),
             Wait::AtMost(Time::Expression(Expr::Path(_)))
         ));
-        assert!(matches!(value(args.delay), Time::Expression(Expr::Call(_))));
+        assert!(matches!(value(args.retry_delay), Time::Expression(Expr::Call(_))));
         assert!(matches!(
             value(args.renew),
             Renew::Every(Time::Expression(Expr::Binary(_)))

@@ -6,6 +6,7 @@ use crate::body::{Body, BoxedBlock, Form};
 use crate::params::{Param, ParamKind};
 use crate::patterns::bindings;
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
+use quote::quote;
 use syn::parse::Parser;
 use syn::{GenericArgument, Pat, Path, PathArguments, ReturnType, Signature, Type, TypeParamBound};
 
@@ -54,10 +55,22 @@ fn take_patterns(statements: TokenStream, params: &mut [Param]) -> TokenStream {
     let mut rest = TokenStream::new();
     for statement in trees.split_inclusive(is_end) {
         if take_pattern(statement, params).is_none() {
-            rest.extend(statement.iter().cloned());
+            rest.extend(allow_unused_parameter(statement));
         }
     }
     rest
+}
+
+/// `#[async_trait]` moves each parameter into the block with `let id = id;`. That variable would
+/// cause a warning if only the key uses the parameter.
+fn allow_unused_parameter(statement: &[TokenTree]) -> TokenStream {
+    let (before, last) = statement.split_at(statement.len().saturating_sub(5));
+    let is_move = matches!(
+        last,
+        [keyword, TokenTree::Ident(name), _, TokenTree::Ident(value), _] if is_keyword(keyword, "let") && name == value
+    );
+    let allow = is_move.then(|| quote!(#[allow(unused_variables)]));
+    quote!(#(#before)* #allow #(#last)*)
 }
 
 /// Restores the pattern of one parameter. Returns `None` if the statement does not destructure a

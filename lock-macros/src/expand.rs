@@ -523,7 +523,7 @@ fn set_durations(private: &Private<'_>, plan: &Plan) -> TokenStream {
         ("renew_every", renew),
         ("max_hold", options.max_hold.as_ref()),
         ("hold_at_least", options.hold_at_least.as_ref()),
-        ("delay", plan.queue.as_ref().map(|queue| &queue.delay)),
+        ("retry_delay", plan.queue.as_ref().map(|queue| &queue.retry_delay)),
         ("once", plan.once.as_ref().map(|once| &once.ttl)),
     ];
     let mut tokens = TokenStream::new();
@@ -535,7 +535,7 @@ fn set_durations(private: &Private<'_>, plan: &Plan) -> TokenStream {
         let setter = mixed(option);
         let set = match option {
             "once" => TokenStream::new(),
-            "delay" => quote_spanned!(mixed_site()=> #private::queue::JobCall::delay(&mut __call, #value);),
+            "retry_delay" => quote_spanned!(mixed_site()=> #private::queue::JobCall::retry_delay(&mut __call, #value);),
             _ => {
                 quote_spanned!(mixed_site()=> #private::Call::set(&mut __call, #private::CallOptions::#setter, #value);)
             }

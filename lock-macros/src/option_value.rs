@@ -315,6 +315,16 @@ pub(crate) fn fingerprint(name: &Ident, value: &Value) -> Result<Expr, String> {
     }
 }
 
+pub(crate) fn predicate(name: &Ident, value: &Value) -> Result<Expr, String> {
+    match value {
+        Value::Expr(expr @ (Expr::Path(_) | Expr::Closure(_))) => Ok(expr.clone()),
+        _ => Err(format!(
+            "`{name}` needs a function from `&E` to `bool`, or a closure that captures nothing, as in `{name} = \
+             Error::is_transient`"
+        )),
+    }
+}
+
 pub(crate) fn function(name: &Ident, value: &Value) -> Result<Expr, String> {
     let example = format!("as in `{name} = |error| ShopError::Locked(error.to_string())`");
     match value {

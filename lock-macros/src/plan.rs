@@ -3,7 +3,7 @@
 use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait};
 use proc_macro2::{Span, TokenStream};
 use std::time::Duration;
-use syn::{Expr, ExprPath, Ident, LitStr, Path, Type};
+use syn::{Expr, ExprPath, Ident, LitStr, Path, Type, TypePath};
 
 /// Everything that the expansion needs, apart from the function itself.
 pub(crate) struct Plan {
@@ -75,7 +75,10 @@ pub(crate) struct OncePlan {
 pub(crate) struct QueuePlan {
     /// The span of `"queue"`. Errors point there if the function cannot run as a job.
     pub(crate) policy_span: Span,
-    pub(crate) delay: Time,
+    /// The `Orders` of `self: &Orders`.
+    pub(crate) receiver: Option<TypePath>,
+    pub(crate) retry_delay: Time,
+    pub(crate) retry_if: Option<Expr>,
     pub(crate) attempts: u32,
     pub(crate) coalesce: bool,
     pub(crate) formerly: Vec<LitStr>,
@@ -85,7 +88,7 @@ pub(crate) struct QueuePlan {
 
 /// Where a worker gets an argument when it runs a job.
 pub(crate) enum Argument {
-    /// A `#[state]` parameter: the value of this type that was passed to `worker.state(..)`.
+    /// `self` or a `#[state]` parameter: the value of this type from `worker.state(..)`.
     State(Box<Type>),
     /// The value stored in the job.
     Stored(Box<Stored>),
@@ -103,7 +106,10 @@ impl Argument {
 /// A parameter whose value is stored in the job.
 pub(crate) struct Stored {
     pub(crate) name: Ident,
+    /// The type without its `&`.
     pub(crate) ty: Type,
+    /// True for a reference, which the worker lends from an owned value.
+    pub(crate) is_lent: bool,
     /// The parameter's names in earlier versions of the application.
     pub(crate) aliases: Vec<LitStr>,
     pub(crate) default: Option<Missing>,

@@ -1,20 +1,22 @@
 //! The expansion of `on_conflict = "queue"`: the items that a worker needs to find and call the
 //! function, and the code that runs the body or enqueues a job.
 
+use crate::borrowed_types::written;
 use crate::item::Item;
 use crate::plan::{Argument, Missing, QueuePlan, Stored};
-use crate::queue_check::DELAY;
+use crate::queue_check::RETRY_DELAY;
 use crate::syntax::plain;
 use crate::tokens::{Private, constant, function_path, group, located, mixed, mixed_site};
 use proc_macro2::{Delimiter, Literal, TokenStream};
-use quote::{format_ident, quote_spanned};
+use quote::{ToTokens, format_ident, quote_spanned};
+use syn::TypePath;
 
 /// Generates the items that register the function for workers:
 ///
 /// ```text
 /// const __DISTRIBUTED_LOCK_PARAMETER_1: Parameter<String> = parameter::<String>("note").aliases(&["memo"]);
 /// static __DISTRIBUTED_LOCK_FUNCTION: Function =
-///     Function::new(concat!(module_path!(), "::", "ship"), delay, attempts, &[&__DISTRIBUTED_LOCK_PARAMETER_1], distributed_lock_run)
+///     Function::new(concat!(module_path!(), "::", "ship"), retry_delay, attempts, &[&__DISTRIBUTED_LOCK_PARAMETER_1], distributed_lock_run)
 ///         .formerly(&["shop::send"]);
 /// fn distributed_lock_run(__job_run: JobRun) -> Running { .. }
 /// submit! { &__DISTRIBUTED_LOCK_FUNCTION }
@@ -29,6 +31,10 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
             Argument::State(ty) => {
                 let span = located(ty);
                 let private = private.at(span);
+                let ty = match queue.receiver {
+                    Some(_) if position == 0 => quote_spanned!(span=> __DistributedLockSelf),
+                    _ => ty.to_token_stream(),
+                };
                 let state = quote_spanned!(span=> #private::queue::state::<#ty>());
                 quote_spanned!(mixed_site()=> const #constant: #private::queue::State<#ty> = #state;)
             }
@@ -42,21 +48,51 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
     let parameter_names = (0..queue.arguments.len()).map(parameter);
     let formerly = former_paths(queue);
     let coalesce = queue.coalesce.then(|| quote_spanned!(mixed_site()=> .coalesce()));
-    let path = function_path(&item.sig.ident);
-    let delay = constant(queue.delay.constant().unwrap_or(DELAY));
+    let name = &item.sig.ident;
+    let path = match queue.receiver.as_ref().and_then(|ty| ty.path.segments.last()) {
+        Some(ty) => {
+            let method = format!("{}::{}", written(ty), plain(name));
+            quote_spanned!(mixed_site()=> ::core::concat!(::core::module_path!(), "::", #method))
+        }
+        None => function_path(name),
+    };
+    let self_type = queue.receiver.as_ref().map(self_type);
+    let method = queue.receiver.as_ref().map(|_| {
+        quote_spanned! {mixed_site()=>
+            .method(|| [
+                ::core::any::type_name_of_val(&<__DistributedLockSelf>::#name),
+                ::core::any::type_name_of_val(&distributed_lock_run),
+            ])
+        }
+    });
+    let retry_delay = constant(queue.retry_delay.constant().unwrap_or(RETRY_DELAY));
     let attempts = Literal::u32_unsuffixed(queue.attempts);
     let run_function = run_function(private, queue, item);
     quote_spanned! {mixed_site()=>
+        #self_type
         #(#parameters)*
         static __DISTRIBUTED_LOCK_FUNCTION: #private::queue::Function = #private::queue::Function::new(
             #path,
-            #delay,
+            #retry_delay,
             #attempts,
             &[#(&#parameter_names),*],
             distributed_lock_run,
-        )#coalesce #formerly;
+        )#method #coalesce #formerly;
         #run_function
         #private::queue::submit! { &__DISTRIBUTED_LOCK_FUNCTION }
+    }
+}
+
+/// Generates an alias for the type of `self`.
+///
+/// A macro cannot tell whether the `T` of `Orders<T>` is a parameter of the `impl`. If it is, the
+/// compiler reports one error here, and prints the name of the inner macro.
+fn self_type(ty: &TypePath) -> TokenStream {
+    quote_spanned! {located(ty)=>
+        macro_rules! on_conflict_queue_needs_an_impl_without_generic_parameters {
+            () => { #ty };
+        }
+        type __DistributedLockSelf = on_conflict_queue_needs_an_impl_without_generic_parameters!();
     }
 }
 
@@ -71,7 +107,7 @@ fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
 }
 
 /// Generates the description of a stored parameter, such as
-/// `parameter::<String>("note").aliases(&["memo"]).default(<String as Default>::default)`.
+/// `parameter::<String>("note").aliases(&["memo"]).default(Default::default)`.
 fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
     let Stored { ty, aliases, .. } = stored;
     let name = plain(&stored.name);
@@ -83,7 +119,7 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
         let value = match default {
             Missing::Default(span) => {
                 let span = span.resolved_at(mixed_site());
-                quote_spanned!(span=> <#ty as ::core::default::Default>::default)
+                quote_spanned!(span=> ::core::default::Default::default)
             }
             Missing::Path(path) => quote_spanned!(located(path)=> #path),
         };
@@ -95,7 +131,7 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// Generates the function that a worker calls to run a job:
 ///
 /// ```text
-/// macro_rules! on_conflict_queue_is_for_free_functions_only { () => { ship }; }
+/// macro_rules! on_conflict_queue_needs_self_or_a_free_function { () => { ship }; }
 /// fn distributed_lock_run(__job_run: JobRun) -> Running {
 ///     use ShownResult as _;
 ///     run_by_worker(async move {
@@ -104,7 +140,7 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 ///             Err(__reason) => { JobRun::unreadable(&__job_run, __reason); return; }
 ///         };
 ///         ..
-///         let __output = JobRun::within(&__job_run, on_conflict_queue_is_for_free_functions_only!()(__arg0, __arg1)).await;
+///         let __output = JobRun::within(&__job_run, on_conflict_queue_needs_self_or_a_free_function!()(__arg0, __arg1)).await;
 ///         JobRun::ended(&__job_run, (&&&&&&Shown(&__output)).result());
 ///     })
 /// }
@@ -139,13 +175,25 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
         }
     });
     // Call the function through a macro, so that a parameter with the same name cannot shadow it.
-    // The macro is named `on_conflict_queue_is_for_free_functions_only`, because the compiler
+    // The macro is named `on_conflict_queue_needs_self_or_a_free_function`, because the compiler
     // prints that name if the attribute is on an associated function.
     let policy_span = queue.policy_span.resolved_at(mixed_site());
     let mut function = item.sig.ident.clone();
     function.set_span(policy_span);
-    let function_macro = quote_spanned!(policy_span=> on_conflict_queue_is_for_free_functions_only);
-    let call = quote_spanned!(policy_span=> #function_macro!()(#(#arguments),*));
+    let self_type = queue
+        .receiver
+        .as_ref()
+        .map(|_| quote_spanned!(policy_span=> <__DistributedLockSelf>::));
+    let function_macro = quote_spanned!(policy_span=> on_conflict_queue_needs_self_or_a_free_function);
+    let passed = queue
+        .arguments
+        .iter()
+        .zip(&arguments)
+        .map(|(argument, name)| match argument.stored() {
+            Some(Stored { is_lent: true, .. }) => quote_spanned!(mixed_site()=> &#name),
+            _ => name.clone(),
+        });
+    let call = quote_spanned!(policy_span=> #function_macro!()(#(#passed),*));
     let name_span = item.sig.ident.span().resolved_at(mixed_site());
     let at_name = private.at(name_span);
     let statements = quote_spanned! {mixed_site()=>
@@ -160,7 +208,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
     quote_spanned! {mixed_site()=>
         macro_rules! #function_macro {
             () => {
-                #function
+                #self_type #function
             };
         }
         fn distributed_lock_run(__job_run: #private::queue::JobRun) -> #private::queue::Running {
@@ -193,8 +241,14 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
 pub(crate) fn enter(private: &Private<'_>, queue: &QueuePlan, future: &TokenStream) -> TokenStream {
     let with = queue.arguments.iter().enumerate().filter_map(|(position, argument)| {
         let constant = parameter(position);
-        let name = &argument.stored()?.name;
-        Some(quote_spanned!(mixed_site()=> .with(&#constant, &#name)))
+        let Stored { name, is_lent, .. } = argument.stored()?;
+        let borrow = (!is_lent).then(|| quote_spanned!(mixed_site()=> &));
+        Some(quote_spanned!(mixed_site()=> .with(&#constant, #borrow #name)))
+    });
+    let retry_if = queue.retry_if.as_ref().map(|predicate| {
+        let span = located(predicate);
+        let private = private.at(span);
+        quote_spanned!(span=> #private::queue::JobCall::retry_if(&__call, &__ended, #predicate);)
     });
     quote_spanned! {mixed_site()=>
         __ended = match #private::queue::JobCall::enter(&mut __call).await {
@@ -209,6 +263,7 @@ pub(crate) fn enter(private: &Private<'_>, queue: &QueuePlan, future: &TokenStre
             }
             #private::queue::Entered::Over(__over) => *__over,
         };
+        #retry_if
     }
 }
 

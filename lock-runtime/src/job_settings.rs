@@ -1,6 +1,6 @@
 //! A manager's settings for the job queue.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use tracing::Span;
@@ -27,24 +27,21 @@ impl Default for JobSettings {
 /// runs it.
 ///
 /// `tracing` spans cannot be sent to another process, so implement this trait with a system that
-/// can do so. With OpenTelemetry, for example, implement `inject` by calling the propagator's
-/// `inject_context` with the current context. Implement `extract` by calling the propagator's
-/// `extract`. Then set the returned context as the parent of the job's span, or link the span to
-/// it.
+/// can do so. [`guide::jobs`](crate::guide::jobs#traces) has the code for OpenTelemetry.
 ///
 /// ```
-/// use std::collections::BTreeMap;
+/// use std::collections::HashMap;
 ///
 /// use lock_runtime::jobs::TracePropagation;
 ///
 /// struct RequestId;
 ///
 /// impl TracePropagation for RequestId {
-///     fn inject(&self, carrier: &mut BTreeMap<String, String>) {
+///     fn inject(&self, carrier: &mut HashMap<String, String>) {
 ///         carrier.insert("request-id".to_owned(), "7f3a".to_owned());
 ///     }
 ///
-///     fn extract(&self, carrier: &BTreeMap<String, String>, span: &tracing::Span) {
+///     fn extract(&self, carrier: &HashMap<String, String>, span: &tracing::Span) {
 ///         if let Some(id) = carrier.get("request-id") {
 ///             span.in_scope(|| tracing::info!(id, "the job was enqueued by this request"));
 ///         }
@@ -63,9 +60,9 @@ impl Default for JobSettings {
 pub trait TracePropagation: Send + Sync + 'static {
     /// Writes the current trace context into `carrier`, which is stored with the job. Called in the
     /// caller's span when a job is enqueued.
-    fn inject(&self, carrier: &mut BTreeMap<String, String>);
+    fn inject(&self, carrier: &mut HashMap<String, String>);
 
     /// Connects `span`, the span of one run of a job, to the context in `carrier`. Called before
     /// each run, unless `carrier` is empty.
-    fn extract(&self, carrier: &BTreeMap<String, String>, span: &Span);
+    fn extract(&self, carrier: &HashMap<String, String>, span: &Span);
 }

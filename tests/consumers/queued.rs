@@ -23,7 +23,7 @@ pub struct Db {
 ///
 /// Fails if the lock cannot be acquired.
 #[distributed_lock(
-    key = "order:<order.id>", ttl = "10s", on_conflict = "queue", delay = "2s", attempts = 3, renew = "2s",
+    key = "order:<order.id>", ttl = "10s", on_conflict = "queue", retry_delay = "2s", attempts = 3, renew = "2s",
     max_hold = "1m", hold_at_least = "1s", compensate = refund(db, note, &reason), reentrant, manager = db.locks,
     crate = ::locks
 )]
@@ -97,6 +97,28 @@ made! {
     "made:<id>",
     {
         let _id = std::future::ready(id).await;
+        return Ok(());
+    }
+}
+
+/// A service.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Mailer {
+    /// The start of each text.
+    pub greeting: String,
+}
+
+#[allow(clippy::use_self, reason = "a queued method must name its type")]
+impl Mailer {
+    /// Is a method with a borrowed argument.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the lock cannot be acquired.
+    #[distributed_lock(key = "mail:<to>", on_conflict = "queue", retry_if = LockError::is_conflict, crate = ::locks)]
+    pub async fn send(self: &Mailer, to: &str, #[serde(default)] copies: &[u8]) -> Result<(), LockError> {
+        let _sent = std::future::ready((&self.greeting, copies)).await;
         return Ok(());
     }
 }

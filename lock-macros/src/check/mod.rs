@@ -42,6 +42,11 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     let policy = args.policy();
     let keys = check_keys(args.keys, item, &args.variables, errors);
     let keys = args.key_list.map(|given| vec![Key::List(given.value)]).or(keys);
+    if policy == Policy::Queue {
+        keys.iter()
+            .flatten()
+            .for_each(|key| queue_check::check_key(key, errors));
+    }
     let item = item?;
     let compensation = args
         .compensate
@@ -165,7 +170,7 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
                 format!("has no effect with {written}, which never waits"),
                 "write `on_conflict = \"retry\"`",
             ),
-            "delay" | "attempts" | "coalesce" => (
+            "retry_delay" | "retry_if" | "attempts" | "coalesce" => (
                 Policy::Queue,
                 format!("only applies to queued jobs, so it has no effect with {written}"),
                 "write `on_conflict = \"queue\"`",

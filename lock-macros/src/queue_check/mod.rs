@@ -2,28 +2,31 @@
 //! stored arguments and its own state.
 
 use crate::args::Args;
-use crate::async_trait;
 use crate::borrowed_types::{self, Found, owned, ungrouped, written};
 use crate::error::Errors;
 use crate::item::Item;
 use crate::option_value::{Policy, Time};
 use crate::param_attributes;
 use crate::params::{Param, ParamKind};
-use crate::plan::{Argument, QueuePlan, Stored};
+use crate::plan::{Argument, Key, KeyPart, QueuePlan, Stored};
 use crate::syntax::plain;
+use crate::used_variables;
 use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use syn::ext::IdentExt;
 use syn::parse::Parser;
-use syn::{FnArg, GenericParam, Ident, LitStr, Safety, Type};
+use syn::{FnArg, GenericParam, Ident, LitStr, Receiver, ReceiverKind, Safety, Type, TypePath, TypeReference};
 
-pub(crate) const DELAY: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const ATTEMPTS: u32 = 20;
 
 const QUEUE: &str = "`on_conflict = \"queue\"`";
+
+const BORROWED_STATE: &str = "`self` and `#[state]` values cannot contain borrowed data, because the worker keeps \
+    them across jobs: use a type without references or lifetime parameters";
 
 /// Returns the job options, or `None` if `on_conflict` is not `"queue"` or a check failed.
 pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<QueuePlan> {
@@ -35,11 +38,11 @@ pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<Que
         }
         return None;
     };
-    check_is_free(item, errors);
-    if async_trait::is_rewritten(&item.sig) {
-        // Skip the other checks: they would report code that `#[async_trait]` generated.
-        return None;
-    }
+    let receiver = item
+        .sig
+        .receiver()
+        .and_then(|receiver| receiver_type(receiver).map_err(|error| errors.push(error)).ok());
+    check_no_self_type(item, errors);
     check_is_safe(item, errors);
     check_is_not_generic(item, errors);
     check_no_cfg(item, errors);
@@ -49,17 +52,19 @@ pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<Que
         .iter()
         .zip(&item.params)
         .filter_map(|(arg, param)| match arg {
-            FnArg::Receiver(_) => None,
+            FnArg::Receiver(_) => receiver.clone().map(|ty| Argument::State(Box::new(Type::Path(ty)))),
             FnArg::Typed(typed) => argument(param, &typed.pat.to_token_stream(), &typed.ty, errors),
         })
         .collect();
     check_names(&arguments, errors);
     check_states(&arguments, errors);
     let policy_token = policy.at.clone().into_iter().next();
-    let delay = args.delay.as_ref().map(|given| given.value.clone());
+    let retry_delay = args.retry_delay.as_ref().map(|given| given.value.clone());
     Some(QueuePlan {
         policy_span: policy_token.map_or_else(Span::call_site, |tree| tree.span()),
-        delay: delay.unwrap_or(Time::Constant(DELAY)),
+        retry_delay: retry_delay.unwrap_or(Time::Constant(RETRY_DELAY)),
+        receiver,
+        retry_if: args.retry_if.as_ref().map(|given| given.value.clone()),
         attempts: args.attempts.as_ref().map_or(ATTEMPTS, |given| given.value),
         coalesce: args.coalesce.as_ref().is_some_and(|given| given.value),
         formerly: former_paths(args, errors),
@@ -80,26 +85,78 @@ fn check_no_queue_attributes(item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Reports an error unless the function is a free function: a worker has no `self` to call a method
-/// on.
-fn check_is_free(item: &Item, errors: &mut Errors) {
-    let name = &item.sig.ident;
-    let advice = "move the function out of its `impl` or trait, and pass shared values (such as a connection pool) \
-        as `#[state]` parameters";
-    if async_trait::is_rewritten(&item.sig) {
-        let message =
-            format!("{QUEUE} needs a free function, but `{name}` is a method under `#[async_trait]`: {advice}");
-        errors.at(name.span(), message);
-    } else if let Some(receiver) = item.sig.receiver() {
-        let message = format!("{QUEUE} needs a free function, but `{name}` is a method: {advice}");
-        errors.over(receiver, message);
-    } else if let Some(this) =
-        this_type(item.sig.inputs.to_token_stream()).or_else(|| this_type(item.sig.output.to_token_stream()))
-    {
-        errors.over(
+/// Returns the `Orders` of `self: &Orders`. Any other receiver is an error.
+fn receiver_type(receiver: &Receiver) -> syn::Result<TypePath> {
+    let hidden = "needs the type of `self`, which a macro cannot see";
+    let shared = "shares one value between all jobs, so `self` must be a shared reference";
+    let problem = match &receiver.kind {
+        ReceiverKind::Reference(_, _, None) => hidden,
+        ReceiverKind::Typed(_, ty) => match ungrouped(ty) {
+            Type::Reference(reference) if can_be_lent(reference) => match ungrouped(&reference.elem) {
+                ty if this_type(ty.to_token_stream()).is_some() => hidden,
+                Type::Path(ty) if !is_pointer(ty) => {
+                    check_borrows_nothing(&reference.elem, BORROWED_STATE)?;
+                    return Ok(ty.clone());
+                }
+                _ => "needs a reference to the struct or enum of the `impl`",
+            },
+            _ => shared,
+        },
+        _ => shared,
+    };
+    let message = format!(
+        "{QUEUE} {problem}: write `self: &YourType`. A job runs on the value that its worker gets with \
+         `.state(…)`, so whatever tells instances apart must be a parameter"
+    );
+    Err(syn::Error::new_spanned(receiver, message))
+}
+
+fn is_pointer(ty: &TypePath) -> bool {
+    let last = ty.path.segments.last().filter(|last| !last.arguments.is_empty());
+    last.is_some_and(|last| ["Arc", "Box", "Pin", "Rc"].iter().any(|pointer| last.ident == pointer))
+}
+
+fn can_be_lent(reference: &TypeReference) -> bool {
+    reference.mutability.is_none() && reference.lifetime.as_ref().is_none_or(|name| name.ident != "static")
+}
+
+/// Reports `Self` where a worker needs to know the type: its items cannot name `Self`.
+fn check_no_self_type(item: &Item, errors: &mut Errors) {
+    let parameters = item.sig.inputs.iter().filter(|arg| matches!(arg, FnArg::Typed(_)));
+    let this = this_type(parameters.map(ToTokens::to_token_stream).collect());
+    let (this, problem) = match item.sig.receiver() {
+        Some(_) => (
             this,
-            format!("{QUEUE} needs a free function, but `{name}` uses `Self`: {advice}"),
+            "cannot see what `Self` is in a parameter: write the name of the type",
+        ),
+        None => (
+            this.or_else(|| this_type(item.sig.output.to_token_stream())),
+            "needs a method or a free function: add `self: &YourType`, or move the function out of its `impl`",
+        ),
+    };
+    if let Some(this) = this {
+        errors.over(this, format!("{QUEUE} {problem}"));
+    }
+}
+
+/// Reports a key that names `self`, because the worker's value may give another key.
+pub(crate) fn check_key(key: &Key, errors: &mut Errors) {
+    let (written, values): (&dyn ToTokens, TokenStream) = match key {
+        Key::Expression(expr) | Key::List(expr) => (expr, expr.to_token_stream()),
+        Key::Template(template, parts) => {
+            let values = parts.iter().filter_map(|part| match part {
+                KeyPart::Value(value) => Some(value.clone()),
+                KeyPart::Literal(_) => None,
+            });
+            (template, values.collect())
+        }
+    };
+    if used_variables::find(values).iter().any(|name| name == "self") {
+        let message = format!(
+            "with {QUEUE}, the key cannot use `self`, because a job runs on the worker's value: pass what the key \
+             needs as a parameter"
         );
+        errors.over(written, message);
     }
 }
 
@@ -127,7 +184,7 @@ fn check_is_safe(item: &Item, errors: &mut Errors) {
 fn check_is_not_generic(item: &Item, errors: &mut Errors) {
     for param in &item.sig.generics.params {
         let (what, instead) = match param {
-            GenericParam::Lifetime(_) => ("lifetime", "remove the lifetime, and give the parameters owned types"),
+            GenericParam::Lifetime(_) => continue,
             GenericParam::Type(_) => ("type parameter", "write a concrete type"),
             GenericParam::Const(_) => ("const parameter", "pass the value as an ordinary argument"),
         };
@@ -157,7 +214,7 @@ fn argument(param: &Param, pat: &TokenStream, ty: &Type, errors: &mut Errors) ->
         return Some(Argument::State(Box::new(ty)));
     }
     let serde = param_attributes::serde(&param.queue_attrs.serde, errors);
-    let owned = check_is_owned(pat, ty).map_err(|error| errors.push(error));
+    let stored = stored_type(pat, ty).map_err(|error| errors.push(error));
     let ParamKind::Named { name, .. } = &param.kind else {
         let problem = match &param.kind {
             ParamKind::Unnamed { .. } => "replace `_` with a name such as `_unused`",
@@ -166,10 +223,10 @@ fn argument(param: &Param, pat: &TokenStream, ty: &Type, errors: &mut Errors) ->
         errors.over(pat, format!("a job stores its arguments by name: {problem}"));
         return None;
     };
-    owned.ok()?;
     Some(Argument::Stored(Box::new(Stored {
         name: name.clone(),
-        ty: ty.clone(),
+        ty: stored.ok()?.clone(),
+        is_lent: matches!(ungrouped(ty), Type::Reference(_)),
         aliases: serde.aliases,
         default: serde.default,
     })))
@@ -211,8 +268,7 @@ fn state(pat: &TokenStream, ty: &Type) -> syn::Result<Type> {
         let message = format!("{shared}, so the parameter must be a reference: write `#[state] {pat}: &{owned}`");
         return Err(syn::Error::new_spanned(ty, message));
     };
-    let is_static = reference.lifetime.as_ref().is_some_and(|name| name.ident == "static");
-    if reference.mutability.is_some() || is_static {
+    if !can_be_lent(reference) {
         let owned = owned(ungrouped(&reference.elem));
         let message =
             format!("{shared}, so the reference cannot be `mut` or `'static`: write `#[state] {pat}: &{owned}`");
@@ -220,33 +276,42 @@ fn state(pat: &TokenStream, ty: &Type) -> syn::Result<Type> {
     }
     let elem = ungrouped(&reference.elem);
     let owned = owned(elem);
-    if owned != written(elem) {
+    if owned != written(elem) && !matches!(elem, Type::TraitObject(_)) {
         let message = format!(
-            "the type behind a `#[state]` reference must be `Sized`: write `&{owned}`, or wrap the value in your own \
+            "a worker finds a `#[state]` value by its owned type: write `&{owned}`, or wrap the value in your own \
              struct"
         );
         return Err(syn::Error::new_spanned(ty, message));
     }
-    check_borrows_nothing(
-        &reference.elem,
-        "a `#[state]` value cannot contain borrowed data, because the worker keeps the value across jobs: use a \
-         type without references or lifetime parameters",
-    )?;
-    Ok((*reference.elem).clone())
+    check_borrows_nothing(elem, BORROWED_STATE)?;
+    Ok(elem.clone())
 }
 
-fn check_is_owned(pat: &TokenStream, ty: &Type) -> syn::Result<()> {
+/// Returns the `T` of a parameter of type `T` or `&T`.
+fn stored_type<'a>(pat: &TokenStream, ty: &'a Type) -> syn::Result<&'a Type> {
+    let mut stored = ty;
     if let Type::Reference(reference) = ungrouped(ty) {
-        let elem = ungrouped(&reference.elem);
-        let owned = owned(elem);
-        let message = format!(
-            "cannot store a reference in a job: write `{pat}: {owned}` to store the value, or \
-             `#[state] {pat}: &{owned}` if the worker provides it (such as a connection pool)"
-        );
-        return Err(syn::Error::new_spanned(ty, message));
+        stored = ungrouped(&reference.elem);
+        if let Type::TraitObject(_) = stored {
+            let message = format!(
+                "cannot store a trait object in a job: add `#[state]` to `{pat}`, and give the worker a `{}`",
+                owned(stored)
+            );
+            return Err(syn::Error::new_spanned(ty, message));
+        }
+        if !can_be_lent(reference) {
+            let message = format!(
+                "a worker lends the job a copy of the argument, so the reference cannot be `mut` or `'static`: write \
+                 `{pat}: &{}` or `{pat}: {}`",
+                written(stored),
+                owned(stored)
+            );
+            return Err(syn::Error::new_spanned(ty, message));
+        }
     }
-    let if_borrowed = format!("{QUEUE} stores the arguments, and cannot store borrowed data: use an owned type");
-    check_borrows_nothing(ty, &if_borrowed)
+    let if_borrowed = format!("{QUEUE} cannot store borrowed data inside an argument: use an owned type here");
+    check_borrows_nothing(stored, &if_borrowed)?;
+    Ok(stored)
 }
 
 /// Fails if `ty` contains a borrow or `impl Trait`. `if_borrowed` is the message for a borrow.
@@ -269,7 +334,12 @@ pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     let mut seen = BTreeSet::new();
     for path in &given.value {
         let text = path.value();
-        let segments: Vec<&str> = text.split("::").collect();
+        // The type of a method may have arguments, as in `shop::Orders<Postgres>::ship`.
+        let names = match (text.split_once('<'), text.rsplit_once('>')) {
+            (Some((before, _)), Some((_, after))) => format!("{before}{after}"),
+            _ => text.clone(),
+        };
+        let segments: Vec<&str> = names.split("::").collect();
         let example = "write the old path starting with the crate name, as in `formerly = \"shop::old_name\"`";
         if !segments.iter().all(|segment| is_name(segment)) {
             errors.over(path, format!("`{text}` is not the path of a function: {example}"));

@@ -47,6 +47,7 @@ fn valid_parameters_are_accepted() {
         quote!(mark: PhantomData<&'static str>, call: PhantomData<fn(&str) -> &u8>),
         // This may be the user's own type, which is `Sized`.
         quote!(#[state] path: &Path),
+        quote!(self: &shop::Orders<Pg>, note: &str, items: &[u8], #[state] mail: &(dyn Mail + Send)),
         quote!(#[state] db: &Db, #[state] _: &Clock, #[state] (a, _): &(u8, u8), #[state] all: &Arc<dyn All + Send + Sync>),
         quote!(#[serde(default)] a: u8, #[serde(default = "f")] b: u8, #[serde(default = "<u8 as F>::f::<8>", alias = "z")] c: u8),
         quote!(#[serde(alias = "x", alias = "y")] #[serde(alias = "z")] #[serde()] a: u8),
@@ -63,7 +64,7 @@ fn plan_keeps_options_and_parameters_as_written() {
         quote!(
             key = "k",
             on_conflict = "queue",
-            delay = "2m",
+            retry_delay = "2m",
             attempts = 7u32,
             formerly = "shop::r#mod::send"
         ),
@@ -77,14 +78,14 @@ fn plan_keeps_options_and_parameters_as_written() {
     assert_eq!(errors.messages(), [""; 0]);
     let queue = queue.expect("it is stored");
     assert_eq!(
-        (queue.delay.constant(), queue.attempts),
+        (queue.retry_delay.constant(), queue.attempts),
         (Some(Duration::from_secs(120)), 7)
     );
     assert_eq!(queue.formerly[0].value(), "shop::r#mod::send");
     let [Argument::State(ty), Argument::Stored(first), Argument::Stored(second)] = queue.arguments.as_slice() else {
         panic!("one state and two stored arguments");
     };
-    assert_eq!(ty.to_token_stream().to_string(), "(Db)");
+    assert_eq!(ty.to_token_stream().to_string(), "Db");
     assert_eq!(first.name, "r#type");
     assert_eq!(first.aliases[0].value(), "x");
     assert!(matches!(&first.default, Some(Missing::Path(path)) if path.to_token_stream().to_string() == "a :: f"));
@@ -105,7 +106,7 @@ fn defaults_are_one_second_delay_and_twenty_attempts() {
     assert_eq!(errors.messages(), [""; 0]);
     let queue = queue.expect("it is stored");
     assert_eq!(
-        (queue.delay.constant(), queue.attempts),
+        (queue.retry_delay.constant(), queue.attempts),
         (Some(Duration::from_secs(1)), 20)
     );
 }
@@ -157,9 +158,9 @@ fn invalid_or_misplaced_queue_options_are_rejected() {
         (quote!(attempts = -5), "a positive integer literal"),
         (quote!(attempts = 1.5), "a positive integer literal"),
         (quote!(attempts), "a positive integer literal"),
-        (quote!(delay = "0s"), "must be greater than zero"),
-        (quote!(delay = "101years"), "at most \"100years\""),
-        (quote!(delay = 5), "`delay` needs a duration"),
+        (quote!(retry_delay = "0s"), "must be greater than zero"),
+        (quote!(retry_delay = "101years"), "at most \"100years\""),
+        (quote!(retry_delay = 5), "`retry_delay` needs a duration"),
     ] {
         one(
             &on(quote!(key = "k", on_conflict = "queue", #options), ship()),
@@ -167,8 +168,8 @@ fn invalid_or_misplaced_queue_options_are_rejected() {
         );
     }
     one(
-        &on(quote!(key = "k", on_conflict = "retry", delay = "1s"), ship()),
-        "`delay` only applies to queued jobs, so it has no effect with `on_conflict = \"retry\"`: write \
+        &on(quote!(key = "k", on_conflict = "retry", retry_delay = "1s"), ship()),
+        "`retry_delay` only applies to queued jobs, so it has no effect with `on_conflict = \"retry\"`: write \
          `on_conflict = \"queue\"`",
     );
     one(
@@ -178,39 +179,39 @@ fn invalid_or_misplaced_queue_options_are_rejected() {
 }
 
 #[test]
-fn method_is_rejected() {
+fn receiver_must_be_shared_reference_to_named_type() {
+    for receiver in [
+        "&self",
+        "&mut self",
+        "self",
+        "self: &Self",
+        "self: &mut A",
+        "self: Arc<A>",
+        "self: &Arc<A>",
+    ] {
+        one(&parameters(receiver.parse().unwrap()), "write `self: &YourType`");
+    }
+    one(&parameters(quote!(self: &A<'_>)), "cannot contain borrowed data");
     one(
-        &function(quote!(
-            async fn ship(&self) -> R {}
-        )),
-        "but `ship` is a method",
+        &parameters(quote!(self: &A, other: Vec<Self>)),
+        "write the name of the type",
     );
-    one(
-        &function(quote!(
-            async fn ship(self: Arc<Self>) -> R {}
-        )),
-        "but `ship` is a method",
-    );
-    one(
-        &function(quote!(
-            async fn ship(a: Vec<Self>) -> R {}
-        )),
-        "`ship` uses `Self`: move the function out of",
-    );
-    one(
-        &function(quote!(
-            async fn ship(a: u8) -> Result<Self, E> {}
-        )),
-        "uses `Self`",
-    );
-    let boxed = quote! {
-        fn ship<'life0, 'async_trait>(name: &'life0 str) -> Pin<Box<dyn Future<Output = R> + Send + 'async_trait>>
-        where 'life0: 'async_trait
-        {
-            Box::pin(async move { body })
-        }
-    };
-    one(&function(boxed), "a method under `#[async_trait]`");
+    one(&parameters(quote!(a: Vec<Self>)), "add `self: &YourType`");
+}
+
+#[test]
+fn key_cannot_use_self() {
+    for key in [
+        quote!("<id>:<self.shop>"),
+        quote!(self.key(id)),
+        quote!(format!("{self}")),
+    ] {
+        let method = "async fn ship(self: &A, id: u8) -> R {}".parse().unwrap();
+        one(
+            &on(quote!(key = #key, on_conflict = "queue"), method),
+            "cannot use `self`",
+        );
+    }
 }
 
 #[test]
@@ -237,35 +238,22 @@ fn generic_parameters_are_rejected() {
         )),
         "cannot store a const parameter",
     );
-    one(
-        &function(quote!(
-            async fn ship<'a>(#[state] a: &'a u8) -> R {}
-        )),
-        "cannot store a lifetime",
-    );
     one(&parameters(quote!(a: impl X)), "type of an `impl Trait`");
     one(&parameters(quote!(a: Vec<impl X>)), "type of an `impl Trait`");
     one(&parameters(quote!(#[state] a: &impl X)), "type of an `impl Trait`");
 }
 
 #[test]
-fn job_arguments_must_be_named_and_owned() {
+fn job_arguments_must_be_named_and_storable() {
     one(&parameters(quote!((a, b): (u8, u8))), "replace the pattern with a name");
     one(&parameters(quote!(ref a: u8)), "replace the pattern with a name");
     one(&parameters(quote!(_: u8)), "replace `_` with a name");
-    one(
-        &parameters(quote!(a: &str)),
-        "write `a: String` to store the value, or `#[state] a: &String` if the worker provides it",
-    );
-    one(&parameters(quote!(a: &'static [Vec<u8>])), "write `a: Vec<Vec<u8>>`");
+    one(&parameters(quote!(a: &'static [Vec<u8>])), "or `a: Vec<Vec<u8>>`");
     one(
         &parameters(quote!(a: (&mut shop::Order<u8, u8>))),
-        "write `a: shop::Order<u8, u8>`",
+        "or `a: shop::Order<u8, u8>`",
     );
-    one(
-        &parameters(quote!(a: &dyn X)),
-        "or `#[state] a: &std::sync::Arc<dyn X>`",
-    );
+    one(&parameters(quote!(a: &dyn X)), "add `#[state]` to `a`");
     one(&parameters(quote!(a: Option<&str>)), "cannot store borrowed data");
     one(&parameters(quote!(a: Cow<'_, str>)), "cannot store borrowed data");
     one(
@@ -285,10 +273,6 @@ fn state_must_be_shared_reference() {
     one(
         &parameters(quote!(#[state] db: &Db<'_>)),
         "cannot contain borrowed data",
-    );
-    one(
-        &parameters(quote!(#[state] db: &(dyn X + Send))),
-        "write `&std::sync::Arc<dyn X + Send>`",
     );
     one(
         &parameters(quote!(#[state] db: &'static str)),
@@ -352,7 +336,7 @@ fn all_errors_are_reported_at_once() {
             async fn ship<T>(&self, #[state] db: Db, id: &u64, (): (), #[serde(skip)] a: u8) -> R {}
         ),
     );
-    assert_eq!(messages.len(), 8, "{messages:?}");
+    assert_eq!(messages.len(), 7, "{messages:?}");
 }
 
 #[test]

@@ -199,7 +199,7 @@ fn queue_policy_expansion_matches_snapshot() {
         }
     };
     let options = quote! {
-        key = "order:<id>", on_conflict = "queue", delay = "250ms", attempts = 3, manager = db.locks,
+        key = "order:<id>", on_conflict = "queue", retry_delay = "250ms", attempts = 3, manager = db.locks,
         compensate = undo(note, &reason), crate = crate::locks,
     };
     expect_file!["snapshots/queue_policy.txt"].assert_eq(&expanded(options, item));

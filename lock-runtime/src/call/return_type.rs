@@ -117,6 +117,8 @@ pub trait Fallible: Sized {
     fn success(value: Self::Value) -> Self;
     /// Returns the `Ok` value, or `None` for an error.
     fn value(&self) -> Option<&Self::Value>;
+    /// Returns the error, or `None` for `Ok`.
+    fn error(&self) -> Option<&Self::Error>;
 }
 
 impl<T, E> Fallible for Result<T, E> {
@@ -133,6 +135,10 @@ impl<T, E> Fallible for Result<T, E> {
 
     fn value(&self) -> Option<&T> {
         self.as_ref().ok()
+    }
+
+    fn error(&self) -> Option<&E> {
+        self.as_ref().err()
     }
 }
 

@@ -14,7 +14,7 @@ use super::enqueue::request::{after_conflict, no_unfinished_jobs};
 use super::ticket::Ticket;
 use crate::call::annotated::{BodyOutcome, Call};
 use crate::call::key_template::ManagerRef;
-use crate::call::return_type::Returns;
+use crate::call::return_type::{Fallible, Returns};
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::manager::LockManager;
@@ -28,8 +28,8 @@ pub struct JobCall<R> {
     inner: Call<R>,
     returns: QueueReturns<R>,
     function: &'static Function,
-    /// The attribute's `delay`, if it is computed at run time.
-    delay: Option<Duration>,
+    /// The attribute's `retry_delay`, if it is computed at run time.
+    retry_delay: Option<Duration>,
     /// `Some` if a worker makes this call.
     job: Option<JobRun>,
     manager: Option<LockManager>,
@@ -63,7 +63,7 @@ impl<R> JobCall<R> {
             inner: Call::new(spec, Returns { refused, skipped: None }),
             returns,
             function,
-            delay: None,
+            retry_delay: None,
             job: JobRun::starting(function.path),
             manager: None,
             taken: None,
@@ -77,9 +77,9 @@ impl<R> JobCall<R> {
         self.manager = Some(manager.manager().clone());
     }
 
-    /// Sets the option `delay` for this call.
-    pub fn delay(&mut self, delay: Duration) {
-        self.delay = Some(delay);
+    /// Sets the option `retry_delay` for this call.
+    pub fn retry_delay(&mut self, delay: Duration) {
+        self.retry_delay = Some(delay);
     }
 
     /// Acquires the lock, or decides that the call becomes a job.
@@ -113,7 +113,7 @@ impl<R> JobCall<R> {
 
     /// Tries the lock once, for a call by the application.
     async fn enter_directly(&mut self) -> Result<Entered<R>, LockError> {
-        self.check_delay()?;
+        self.check_retry_delay()?;
         let manager = self.manager.clone().or_else(LockManager::current);
         // If the call has no manager or no key, the acquire below reports that error.
         let precondition = match manager.zip(self.inner.requested_key().cloned()) {
@@ -131,11 +131,14 @@ impl<R> JobCall<R> {
         }
     }
 
-    fn check_delay(&self) -> Result<(), LockError> {
-        if let Some(delay) = self.delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION) {
+    fn check_retry_delay(&self) -> Result<(), LockError> {
+        if let Some(delay) = self
+            .retry_delay
+            .filter(|delay| delay.is_zero() || *delay > MAX_DURATION)
+        {
             return Err(LockError::invalid_option(
                 self.inner.requested_key(),
-                "delay",
+                "retry_delay",
                 format!("must be greater than zero and at most 100 years, but is {delay:?}"),
             ));
         }
@@ -143,12 +146,12 @@ impl<R> JobCall<R> {
     }
 
     fn capture(&mut self, arguments: Arguments) -> Result<CapturedCall, LockError> {
-        self.check_delay()?;
+        self.check_retry_delay()?;
         Ok(CapturedCall {
             manager: self.manager.take(),
             key: self.taken.take().ok_or_else(|| self.inner.take_error())?,
             function: self.function,
-            delay: self.delay.unwrap_or(self.function.delay),
+            retry_delay: self.retry_delay.unwrap_or(self.function.retry_delay),
             arguments,
         })
     }
@@ -162,6 +165,18 @@ impl<R> JobCall<R> {
             job.runner().record_success();
         }
         outcome
+    }
+
+    /// Applies the option `retry_if` to the error of a job's body.
+    pub fn retry_if(&self, ended: &BodyOutcome<R>, is_transient: fn(&R::Error) -> bool)
+    where
+        R: Fallible,
+    {
+        if let (Some(job), BodyOutcome::Finished(output)) = (&self.job, ended)
+            && output.error().is_some_and(|error| !is_transient(error))
+        {
+            job.runner().record_permanent_error();
+        }
     }
 
     /// Enqueues the call as a job. Returns what the annotated function must return: a value built

@@ -6,7 +6,8 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FailureReason {
-    /// In the last attempt, the body or the compensation returned an error.
+    /// In the last attempt, the body or the compensation returned an error. An attempt is also the
+    /// last if `retry_if` returns false.
     Failed,
     /// In the last attempt, the body panicked.
     Panicked,
@@ -17,7 +18,8 @@ pub enum FailureReason {
     UnknownFunction,
     /// No worker could deserialize the job's arguments for an hour, or the stored job is malformed.
     Unreadable,
-    /// For an hour, no worker had all the values that the function's `#[state]` parameters need.
+    /// For an hour, no worker had all the values that the function needs as `self` and
+    /// `#[state]`.
     MissingState,
     /// The lock cannot be acquired, and waiting does not help: for example, its key is invalid, or
     /// the key holds a value that is not a lock.

@@ -16,6 +16,7 @@ mod worker;
 mod tests;
 
 pub use self::declare::return_type::{Outcome, Queued};
+pub use self::enqueue::future::Enqueue;
 #[cfg(feature = "postgres")]
 pub use self::enqueue::prepared_job::{IntoJob, PreparedJob};
 pub use self::failure_reason::FailureReason;
@@ -32,7 +33,7 @@ pub mod private {
     pub use linkme;
 
     pub use super::call::{Entered, JobCall};
-    pub use super::declare::arguments::{Argument, Arguments, Parameter, Stored, Unreadable, parameter};
+    pub use super::declare::arguments::{Argument, Arguments, Lent, Parameter, Stored, Unreadable, parameter};
     pub use super::declare::registry::{
         DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Running, State, StateType, run_by_worker, state,
     };

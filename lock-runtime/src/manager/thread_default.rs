@@ -1,4 +1,4 @@
-//! `set_default`: a manager for the annotated calls of one thread, for tests that run in parallel.
+//! The manager of a call that names none: that of its thread, the installed one, or its worker's.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -9,6 +9,11 @@ thread_local! {
     /// The managers of this thread's live `DefaultGuard`s, oldest first. The last one is the
     /// current default.
     static DEFAULTS: RefCell<Vec<Rc<LockManager>>> = const { RefCell::new(Vec::new()) };
+}
+
+tokio::task_local! {
+    /// The manager of the worker whose job this task runs.
+    pub(crate) static WORKER: LockManager;
 }
 
 /// Keeps a manager as the default of this thread. [`LockManager::set_default`] returns it.
@@ -50,8 +55,8 @@ impl LockManager {
     }
 
     /// Returns the manager that an annotated function would use here: this thread's
-    /// [default](Self::set_default), or else the [installed](Self::install) one. Returns `None` if
-    /// there is neither.
+    /// [default](Self::set_default), or else the [installed](Self::install) one, or else, in the
+    /// task of a job, its worker's. Returns `None` if there is none of these.
     ///
     /// ```
     /// use lock_runtime::LockManager;
@@ -63,7 +68,8 @@ impl LockManager {
     pub fn current() -> Option<Self> {
         // `try_with` fails only while the thread exits.
         let default = DEFAULTS.try_with(|defaults| defaults.borrow().last().map(|manager| Self::clone(manager)));
-        default.ok().flatten().or_else(Self::installed)
+        let of_worker = || WORKER.try_with(Self::clone).ok();
+        default.ok().flatten().or_else(Self::installed).or_else(of_worker)
     }
 }
 

@@ -130,7 +130,7 @@ mod recorded {
     const QUEUE_OLDEST_DUE_AGE: &str = "distributed_lock.queue.oldest_due.age";
 
     #[cfg(feature = "queue")]
-    const QUEUE_STATES: [&str; 5] = ["due", "delayed", "running", "unsupported", "dead"];
+    const QUEUE_STATES: [&str; 6] = ["due", "delayed", "running", "unsupported", "dead", "scheduled"];
 
     /// Registers the units and descriptions. Every new manager calls this, in case a recorder was
     /// installed since the last call.
@@ -166,7 +166,7 @@ mod recorded {
     /// Pass `None` if no worker in this process reports counts. The gauges become NaN, which alerts
     /// ignore.
     #[cfg(feature = "queue")]
-    pub(crate) fn queue(counts: Option<([u64; 5], Duration)>) {
+    pub(crate) fn queue(counts: Option<([u64; 6], Duration)>) {
         for (index, state) in QUEUE_STATES.into_iter().enumerate() {
             #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 jobs")]
             let jobs = counts.map_or(f64::NAN, |(jobs, _)| jobs[index] as f64);

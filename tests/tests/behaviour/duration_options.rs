@@ -97,7 +97,7 @@ fn wait_and_max_hold_accept_100_years() {
 }
 
 #[distributed_lock(
-    key = "stored", on_conflict = "queue", delay = Duration::from_secs(hours * 3600), manager = locks
+    key = "stored", on_conflict = "queue", retry_delay = Duration::from_secs(hours * 3600), manager = locks
 )]
 async fn stored_for(#[state] locks: &LockManager, hours: u64) -> Result<Outcome<u64>, LockError> {
     // Fails, because the key is empty.
@@ -125,7 +125,13 @@ async fn delay_expression_schedules_retry_and_is_validated() {
     for hours in [0, u64::MAX / 3600] {
         let refused = stored_for(&locks, hours).await.unwrap_err();
         assert!(
-            matches!(refused, LockError::InvalidOption { option: "delay", .. }),
+            matches!(
+                refused,
+                LockError::InvalidOption {
+                    option: "retry_delay",
+                    ..
+                }
+            ),
             "{refused:?}"
         );
     }
@@ -138,7 +144,7 @@ struct Replica {
 }
 
 #[distributed_lock(
-    key = "set", on_conflict = "queue", delay = "10ms", ttl = replica.ttl, manager = replica.locks
+    key = "set", on_conflict = "queue", retry_delay = "10ms", ttl = replica.ttl, manager = replica.locks
 )]
 async fn with_setting(#[state] replica: &Replica) -> Result<Outcome<()>, LockError> {
     Ok(Outcome::Done(()))

@@ -38,7 +38,7 @@ struct JobState {
     ran: Arc<AtomicUsize>,
 }
 
-#[distributed_lock(key = "job", ttl = "10m", on_conflict = "queue", delay = "50ms", attempts = 1000, manager = &state.locks)]
+#[distributed_lock(key = "job", ttl = "10m", on_conflict = "queue", retry_delay = "50ms", attempts = 1000, manager = &state.locks)]
 async fn enqueues(#[state] state: &JobState, number: u32) -> Result<Outcome<()>, LockError> {
     body(&state.section).await;
     state.ran.fetch_add(1, Ordering::SeqCst);

@@ -237,7 +237,7 @@ async fn job_with_invalid_option_becomes_dead_letter_after_one_hour() {
 }
 
 /// The job with `number` 0 signals the test to kill its worker. The other jobs succeed.
-#[distributed_lock(key = "batch:<number>", ttl = "1s", on_conflict = "queue", delay = "10ms", attempts = 2, manager = locks)]
+#[distributed_lock(key = "batch:<number>", ttl = "1s", on_conflict = "queue", retry_delay = "10ms", attempts = 2, manager = locks)]
 async fn batch(
     #[state] locks: &LockManager,
     #[state] kill: &Arc<Notify>,

@@ -154,7 +154,7 @@ async fn in_memory_jobs_outlive_their_manager() {
     worker.stop().await;
 }
 
-#[distributed_lock(key = "saga", on_conflict = "queue", delay = "10ms", manager = locks)]
+#[distributed_lock(key = "saga", on_conflict = "queue", retry_delay = "10ms", manager = locks)]
 async fn saga(
     #[state] locks: &LockManager,
     #[state] steps: &mpsc::UnboundedSender<u32>,

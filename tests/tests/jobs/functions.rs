@@ -25,16 +25,17 @@ macro_rules! functions {
 
 functions! {
     // With a delay of an hour, a job is not retried during a test.
-    ship: "order:<order>" (delay = "1h");
-    ship_one_attempt: "order:<order>" (delay = "1h", attempts = 1);
-    ship_short_delay: "order:<order>" (delay = "200ms", attempts = 3);
-    ship_many_attempts: "order:<order>" (delay = "100ms", attempts = 1000);
-    ship_seven_attempts: "order:<order>" (delay = "1s", attempts = 7);
+    ship: "order:<order>" (retry_delay = "1h");
+    ship_one_attempt: "order:<order>" (retry_delay = "1h", attempts = 1);
+    ship_short_delay: "order:<order>" (retry_delay = "200ms", attempts = 3);
+    ship_many_attempts: "order:<order>" (retry_delay = "100ms", attempts = 1000);
+    ship_seven_attempts: "order:<order>" (retry_delay = "1s", attempts = 7);
+    ship_no_retry: "order:<order>" (retry_delay = "1ms", attempts = 3, retry_if = |error| !matches!(error, ShopError::Refused(text) if text == "no stock"));
     ship_with_pause: "order:<order>" (hold_at_least = "1s");
-    rebuild: "order:<order>" (coalesce, delay = "1h", attempts = 1);
-    rebuild_with_retries: "order:<order>" (coalesce, delay = "1h");
+    rebuild: "order:<order>" (coalesce, retry_delay = "1h", attempts = 1);
+    rebuild_with_retries: "order:<order>" (coalesce, retry_delay = "1h");
     // `max_hold` makes this function lose its lease after one second.
-    ship_short_hold: "brief:<order>" (ttl = "1s", max_hold = "1s", delay = "100ms", attempts = 3);
+    ship_short_hold: "brief:<order>" (ttl = "1s", max_hold = "1s", retry_delay = "100ms", attempts = 3);
 }
 
 /// The state of [`bill`]. A worker with only this state simulates an older application version.
@@ -47,7 +48,7 @@ impl AsRef<LockManager> for Ledger {
     }
 }
 
-#[distributed_lock(key = "bill:<order>", on_conflict = "queue", delay = "1h", manager = ledger)]
+#[distributed_lock(key = "bill:<order>", on_conflict = "queue", retry_delay = "1h", manager = ledger)]
 pub(crate) async fn bill(#[state] ledger: &Ledger, order: u64) -> Result<Outcome<u64>, ShopError> {
     ledger
         .0
@@ -70,13 +71,13 @@ pub(crate) async fn fail_by_default(#[state] shop: &Shop, order: u64) -> Result<
 }
 
 /// Has a single attempt and a short delay, so its job becomes due while the lock is still held.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "20ms", attempts = 1, manager = shop)]
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", retry_delay = "20ms", attempts = 1, manager = shop)]
 pub(crate) async fn ship_one_early_attempt(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "once", &Action::Succeed).await.map(Outcome::Done)
 }
 
 /// Acquires a second lock, and fails if that lock is held.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "200ms", manager = shop)]
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", retry_delay = "200ms", manager = shop)]
 pub(crate) async fn ship_from_stock(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     let stock = shop
         .as_ref()
@@ -102,7 +103,7 @@ impl Queued for Receipt {
     }
 }
 
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", retry_delay = "1h", manager = shop)]
 pub(crate) async fn ship_with_receipt(#[state] shop: &Shop, order: u64) -> Result<Receipt, LockError> {
     let _ = shop.perform(order, "with receipt", &Action::Succeed).await;
     Ok(Receipt::Shipped)
@@ -114,7 +115,7 @@ pub(crate) async fn ship_with_receipt(#[state] shop: &Shop, order: u64) -> Resul
     ttl = "1s",
     max_hold = "1s",
     on_conflict = "queue",
-    delay = "100ms",
+    retry_delay = "100ms",
     attempts = 3,
     compensate = compensate(accepted, &reason),
     manager = shop
@@ -146,7 +147,7 @@ impl Serialize for Unserializable {
     }
 }
 
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", retry_delay = "1h", manager = shop)]
 pub(crate) async fn ship_unserializable(
     #[state] shop: &Shop,
     order: u64,
@@ -160,7 +161,7 @@ pub(crate) async fn ship_unserializable(
 #[distributed_lock(
     key = "order:<order>",
     on_conflict = "queue",
-    delay = "1h",
+    retry_delay = "1h",
     formerly = ["shop::old::ship_parcels", "shop::send"],
     manager = shop
 )]
@@ -176,26 +177,26 @@ pub(crate) async fn ship_parcels(
 }
 
 /// Emits an event from its body.
-#[distributed_lock(key = "traced:<name>", on_conflict = "queue", delay = "1h", attempts = 1, manager = shop)]
+#[distributed_lock(key = "traced:<name>", on_conflict = "queue", retry_delay = "1h", attempts = 1, manager = shop)]
 pub(crate) async fn ship_traced(#[state] shop: &Shop, name: String, action: Action) -> Result<Outcome<u64>, ShopError> {
     tracing::info!(name, "the body runs");
     shop.perform(0, &name, &action).await.map(Outcome::Done)
 }
 
 /// Takes an argument that may be NaN, which JSON cannot represent.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", retry_delay = "1h", manager = shop)]
 pub(crate) async fn ship_weight(#[state] shop: &Shop, order: u64, weight: f64) -> Result<Outcome<u64>, ShopError> {
     let name = format!("{weight} kg");
     shop.perform(order, &name, &Action::Succeed).await.map(Outcome::Done)
 }
 
 /// Reenters the lock that [`ship_around`] holds.
-#[distributed_lock(key = "order:<order>", reentrant, on_conflict = "queue", delay = "1h", manager = shop)]
+#[distributed_lock(key = "order:<order>", reentrant, on_conflict = "queue", retry_delay = "1h", manager = shop)]
 pub(crate) async fn ship_inside(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "inside", &Action::Succeed).await.map(Outcome::Done)
 }
 
-#[distributed_lock(key = "order:<order>", reentrant, on_conflict = "queue", delay = "1h", manager = shop)]
+#[distributed_lock(key = "order:<order>", reentrant, on_conflict = "queue", retry_delay = "1h", manager = shop)]
 pub(crate) async fn ship_around(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
     ship_inside(shop, order).await
 }

@@ -142,7 +142,7 @@ async fn returned_job_keeps_its_place() {
 }
 
 /// Waits for `Shop::open_gate`, and then acquires a second lock.
-#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", retry_delay = "1h", manager = shop)]
 async fn ship_with_another(#[state] shop: &Shop, order: u64, other: u64) -> Result<Outcome<u64>, ShopError> {
     shop.perform(order, "outer", &Action::Gate).await?;
     ship(shop, other, "inner".to_owned(), Action::Succeed).await

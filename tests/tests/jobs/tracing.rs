@@ -1,6 +1,6 @@
 //! Tracing of a job, from enqueue until it runs or becomes a dead letter.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use lock_runtime::jobs::{Outcome, Ticket, TracePropagation};
 use lock_runtime::{LockError, LockManager, distributed_lock};
@@ -72,7 +72,7 @@ async fn direct_call_has_no_job_span() {
 }
 
 #[tokio::test]
-async fn dead_letter_logs_warning_with_key_ticket_and_reason() {
+async fn dead_letter_logs_warning_with_function_key_ticket_and_reason() {
     Traces::of_process();
     each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("dead-{}", fixture.name()));
@@ -82,12 +82,11 @@ async fn dead_letter_logs_warning_with_key_ticket_and_reason() {
         until_dead(locks, ticket).await;
         let warned = async || {
             let mut events = events_with("no stock");
-            // The values may be in the event's fields or in those of its spans.
-            let all = |event: &Traced| format!("{:?} {:?}", event.fields, event.spans);
-            events.retain(|event| event.is_warning() && all(event).contains(&ticket.to_string()));
-            events
-                .iter()
-                .any(|event| all(event).contains(&format!("traced:{name}")))
+            events.retain(|event| event.is_warning() && event.fields.get("ticket") == ticket.to_string());
+            events.iter().any(|event| {
+                event.fields.get("key") == format!("traced:{name}")
+                    && event.fields.get("function") == "jobs::functions::ship_traced"
+            })
         };
         eventually("a warning about the dead letter", TIMEOUT, warned).await;
         worker.stop().await;
@@ -132,13 +131,13 @@ tokio::task_local! {
 struct Requests;
 
 impl TracePropagation for Requests {
-    fn inject(&self, carrier: &mut BTreeMap<String, String>) {
+    fn inject(&self, carrier: &mut HashMap<String, String>) {
         if let Ok(request) = REQUEST.try_with(Clone::clone) {
             carrier.insert("request".to_owned(), request);
         }
     }
 
-    fn extract(&self, carrier: &BTreeMap<String, String>, span: &Span) {
+    fn extract(&self, carrier: &HashMap<String, String>, span: &Span) {
         let request = carrier.get("request").map_or("none", String::as_str);
         span.in_scope(|| tracing::info!(request, "arrived"));
     }
@@ -195,7 +194,7 @@ enum InvoiceError {
     Lock(#[from] LockError),
 }
 
-#[distributed_lock(key = "invoice:<number>", on_conflict = "queue", delay = "1ms", attempts = 3, manager = locks)]
+#[distributed_lock(key = "invoice:<number>", on_conflict = "queue", retry_delay = "1ms", attempts = 3, manager = locks)]
 async fn invoice(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()>, InvoiceError> {
     Err(InvoiceError::Write(std::io::Error::other("the printer is on fire")))
 }
@@ -215,4 +214,6 @@ async fn failure_warnings_are_throttled_and_include_error_sources() {
     let chain = "the invoice was not written: the printer is on fire";
     let warnings = traces.events(|event| event.level == tracing::Level::WARN && event.fields.say(chain));
     assert!((1..=4).contains(&warnings.len()), "{}", warnings.len());
+    assert_eq!(warnings[0].fields.get("function"), "jobs::tracing::invoice");
+    assert!(warnings[0].fields.get("key").starts_with("invoice:"));
 }

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 use crate::support::{LONG, SECOND, assert_says, connect, hold, is_taken, session, sql, until_waiting};
 
-#[distributed_lock(key = "task:<number>", on_conflict = "queue", delay = "10ms", manager = locks)]
+#[distributed_lock(key = "task:<number>", on_conflict = "queue", retry_delay = "10ms", manager = locks)]
 async fn task(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()>, LockError> {
     Ok(Outcome::Done(()))
 }
@@ -118,7 +118,7 @@ async fn open_transaction_on_expired_result_delays_no_other_key() {
     assert!(fixture.manager().forget("payment").await.unwrap());
 }
 
-#[distributed_lock(key = "export", on_conflict = "queue", delay = "10ms", manager = locks)]
+#[distributed_lock(key = "export", on_conflict = "queue", retry_delay = "10ms", manager = locks)]
 async fn export(#[state] locks: &LockManager, #[state] gate: &Arc<Semaphore>) -> Result<Outcome<()>, LockError> {
     gate.acquire().await.unwrap().forget();
     Ok(Outcome::Done(()))

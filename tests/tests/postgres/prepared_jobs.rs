@@ -1,6 +1,7 @@
 //! A job enqueued in the application's transaction exists only if that transaction commits.
 
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
 use lock_runtime::jobs::{Cancellation, JobOutcome, PreparedJob, Ticket};
 use lock_runtime::{LockError, LockManager, distributed_lock};
@@ -12,7 +13,7 @@ use crate::support::*;
 
 type Sent = Arc<Mutex<Vec<String>>>;
 
-#[distributed_lock(key = "mail:<id>:send", on_conflict = "queue", delay = "1h", manager = locks)]
+#[distributed_lock(key = "mail:<id>:send", on_conflict = "queue", retry_delay = "1h", manager = locks)]
 async fn send(#[state] locks: &LockManager, #[state] sent: &Sent, id: u32, text: String) -> Result<(), LockError> {
     sent.lock().unwrap().push(text);
     Ok(())
@@ -139,4 +140,36 @@ async fn backlog_whose_ties_outlast_their_jobs_starves_no_call() {
     }
     let _guard = call.await.unwrap().unwrap();
     assert!(locks.queue().get(tickets[2]).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn prepared_job_runs_at_its_time() {
+    each_way(async |fixture| {
+        let (locks, sent) = (fixture.manager(), Sent::default());
+        let prepare = |text: &str| PreparedJob::new(send(locks, &sent, 1, text.to_owned())).unwrap();
+        let client = session(fixture.url(), "SELECT").await;
+        let run = async |job: &PreparedJob| {
+            client
+                .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+                .await
+        };
+        let refused = run(&prepare("never").delay(Duration::MAX)).await.unwrap_err();
+        assert!(refused.as_db_error().unwrap().message().contains("100 years"));
+        run(&prepare("later").at(SystemTime::now() + 3_600 * SECOND))
+            .await
+            .unwrap();
+        assert_eq!(locks.queue().counts().await.unwrap().scheduled, 1);
+        let (began, soon) = (SystemTime::now(), prepare("soon").delay(SECOND / 4));
+        run(&soon).await.unwrap();
+
+        let worker = locks.worker().state(locks.clone()).state(sent.clone());
+        worker
+            .run_until(within(TIMEOUT, "the job", locks.queue().wait(soon.ticket())))
+            .await
+            .unwrap();
+        assert!(began.elapsed().unwrap() >= SECOND / 4);
+        assert_eq!(*sent.lock().unwrap(), ["soon"]);
+        assert_eq!(locks.queue().counts().await.unwrap().scheduled, 1);
+    })
+    .await;
 }

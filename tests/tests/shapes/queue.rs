@@ -20,7 +20,7 @@ fn report(job_run: JobRun) -> String {
 struct Db(&'static str);
 
 #[distributed_lock(
-    key = "order:<id>", on_conflict = "queue", delay = "2s", attempts = 7, ttl = "9s", formerly = ["shop::send"],
+    key = "order:<id>", on_conflict = "queue", retry_delay = "2s", attempts = 7, ttl = "9s", formerly = ["shop::send"],
     crate = crate::mock_runtime
 )]
 async fn ship(

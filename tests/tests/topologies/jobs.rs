@@ -18,7 +18,7 @@ struct Shop {
     ran: Arc<Mutex<Vec<u32>>>,
 }
 
-#[distributed_lock(key = "job:<job>", on_conflict = "queue", delay = "500ms", manager = shop.locks)]
+#[distributed_lock(key = "job:<job>", on_conflict = "queue", retry_delay = "500ms", manager = shop.locks)]
 async fn ship(#[state] shop: &Shop, job: String, number: u32) -> Result<Outcome<()>, LockError> {
     shop.ran.lock().unwrap().push(number);
     Ok(Outcome::Done(()))

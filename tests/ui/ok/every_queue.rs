@@ -22,7 +22,7 @@ async fn plain(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = "order", on_conflict = "queue", delay = "250ms", attempts = 1, coalesce)]
+#[distributed_lock(key = "order", on_conflict = "queue", retry_delay = "250ms", attempts = 1, coalesce)]
 async fn nothing_is_stored() -> Result<Outcome<u8>, LockError> {
     Ok(Outcome::Done(1))
 }
@@ -31,7 +31,7 @@ async fn nothing_is_stored() -> Result<Outcome<u8>, LockError> {
     key = "order:<note>",
     ttl = "10s",
     on_conflict = "queue",
-    delay = "5s",
+    retry_delay = "5s",
     attempts = 4_294_967_295,
     renew = "2s",
     max_hold = "1m",

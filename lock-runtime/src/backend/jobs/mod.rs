@@ -4,7 +4,8 @@
 //!
 //! | from | to | by |
 //! | --- | --- | --- |
-//! | | waiting | `enqueue` |
+//! | | waiting, scheduled | `enqueue` |
+//! | scheduled | waiting | any `enqueue` or `lease` after its time |
 //! | waiting | running | `lease` |
 //! | running | parked | `park` |
 //! | parked | running | `start`; `settle` treats both states alike |
@@ -14,11 +15,14 @@
 //! | running | unsupported | `settle` with `Unsupported` |
 //! | unsupported | running | `lease` by a worker that can run the job |
 //! | running, unsupported | dead | `settle` with `Dead`, no attempt is left, or unsupported for too long |
-//! | waiting, parked, unsupported, dead | ended | `cancel` |
+//! | scheduled, waiting, parked, unsupported, dead | ended | `cancel` |
 //! | dead | waiting | `retry` |
 //!
 //! Jobs that need the same lock form a *group* and run in the order in which they were enqueued.
 //! Only the first job of a group can be leased, and it stays first until it ends or dies.
+//!
+//! A *scheduled* job is in no group. After its time it is listed as due, and joins its group at the
+//! back. Jobs with the same time keep the order of their enqueueing.
 //!
 //! A *parked* job waits for its lock in a worker. It is stored and listed as a waiting job, but no
 //! other worker can lease it before its job lease expires.
@@ -40,7 +44,7 @@ use uuid::Uuid;
 
 use crate::backend::BackendFuture;
 
-/// The cap on the backoff between a job's attempts, unless the job's `delay` is longer.
+/// The cap on the backoff between a job's attempts, unless the job's `retry_delay` is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// If its workers keep dying, a job gets at least this many attempts, even if its `attempts` option
 /// is lower. A worker may have died after [`JobBackend::start`] but before running the body.
@@ -74,6 +78,16 @@ pub(crate) struct NewJob {
     pub(crate) max_attempts: u32,
     /// The job is rejected if the store already has this many jobs, not counting dead ones.
     pub(crate) limit: u64,
+    pub(crate) due: DueTime,
+}
+
+/// When a new job is due: at the later of these two times. The default is now.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DueTime {
+    /// Milliseconds after the store has received the job.
+    pub(crate) after_ms: u64,
+    /// Unix milliseconds.
+    pub(crate) at_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,7 +124,7 @@ pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
     /// The jobs that this request turned into dead letters, because their worker stopped during the
     /// last attempt or no worker could run them.
-    pub(crate) dead: Vec<Uuid>,
+    pub(crate) dead: Vec<DeadJob>,
     /// Unsupported jobs that this worker has not checked yet, oldest first.
     pub(crate) unsupported: Vec<UnsupportedJob>,
     /// The time until there may be another job to lease. `None` if waiting alone will not make any
@@ -135,9 +149,18 @@ pub(crate) struct LeasedJob {
     pub(crate) missed_slots: u32,
     /// True if the job still has its [digest](NewJob::digest).
     pub(crate) coalesces: bool,
+    /// The time since the job was enqueued, or since the time for which it was scheduled.
     pub(crate) age: Duration,
     /// True if an earlier lease of this job has expired, so the job may have killed a worker.
     pub(crate) is_suspect: bool,
+}
+
+/// What a worker needs to log a dead letter that it has not run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DeadJob {
+    pub(crate) id: Uuid,
+    pub(crate) group: String,
+    pub(crate) payload: String,
 }
 
 /// A job that no worker could run so far.
@@ -218,7 +241,7 @@ pub enum JobState {
     /// The next attempt is due. The job is waiting for a free worker, for its lock, or for an
     /// earlier job that needs the same lock.
     Due,
-    /// The next attempt is scheduled for later.
+    /// The job waits for a retry. Later jobs for its key wait behind it.
     Delayed,
     /// A worker is running the job.
     Running,
@@ -232,15 +255,25 @@ pub enum JobState {
     /// A dead letter: the job failed, and only runs again if you call
     /// [`Queue::retry`](crate::jobs::Queue::retry).
     Dead,
+    /// The job was enqueued with [`delay`](crate::jobs::Enqueue::delay) or
+    /// [`at`](crate::jobs::Enqueue::at), and its time has not come. It holds up no call and no job.
+    Scheduled,
 }
 
 impl JobState {
-    pub(crate) const ALL: [Self; 5] = [Self::Due, Self::Delayed, Self::Running, Self::Unsupported, Self::Dead];
+    pub(crate) const ALL: [Self; 6] = [
+        Self::Due,
+        Self::Delayed,
+        Self::Running,
+        Self::Unsupported,
+        Self::Dead,
+        Self::Scheduled,
+    ];
 
     /// Returns the name of the state in lower case, such as `due`.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        ["due", "delayed", "running", "unsupported", "dead"][self as usize]
+        ["due", "delayed", "running", "unsupported", "dead", "scheduled"][self as usize]
     }
 
     pub(crate) fn named(name: &str) -> Option<Self> {
@@ -263,6 +296,8 @@ pub struct QueueCounts {
     pub unsupported: u64,
     /// Dead letters: jobs in [`JobState::Dead`].
     pub dead: u64,
+    /// Jobs in [`JobState::Scheduled`].
+    pub scheduled: u64,
     /// How long the oldest due job has been due, or `None` if no job is due. If this time keeps
     /// growing, there are too few workers, or a job's lock stays held.
     pub oldest_due: Option<Duration>,
@@ -277,14 +312,15 @@ pub(crate) struct JobCounts {
 
 impl JobCounts {
     /// `jobs` are in the order of [`JobState::ALL`].
-    pub(crate) fn new(jobs: [u64; 5], oldest_due: Option<Duration>, now: u64) -> Self {
-        let [due, delayed, running, unsupported, dead] = jobs;
+    pub(crate) fn new(jobs: [u64; 6], oldest_due: Option<Duration>, now: u64) -> Self {
+        let [due, delayed, running, unsupported, dead, scheduled] = jobs;
         let counts = QueueCounts {
             due,
             delayed,
             running,
             unsupported,
             dead,
+            scheduled,
             oldest_due,
         };
         Self { counts, now }
@@ -366,7 +402,7 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
         Duration::from_secs(10)
     }
 
-    /// Adds a job behind the other jobs that need the same lock.
+    /// Adds a job behind the other jobs that need the same lock, or schedules it.
     ///
     /// A coalesced request leaves no trace. If it is sent again, it counts as one more equal call.
     fn enqueue(&self, job: &NewJob, timeout: Duration) -> BackendFuture<'_, EnqueueReply>;

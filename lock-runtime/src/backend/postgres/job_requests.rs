@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::json::millis;
 use crate::backend::jobs::{
-    JobCounts, JobRecord, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS,
+    DeadJob, JobCounts, JobRecord, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS,
     MIN_ATTEMPTS_AFTER_DEATHS, NewJob, UNSUPPORTED_ERROR, UnsupportedJob,
 };
 
@@ -40,6 +40,8 @@ pub(super) enum Request<'a> {
         delay_ms: u64,
         attempts: u32,
         limit: u64,
+        after_ms: u64,
+        at_ms: u64,
     },
     HasUnfinished {
         key: &'a str,
@@ -125,6 +127,8 @@ impl<'a> Request<'a> {
             delay_ms: millis(job.delay),
             attempts: job.max_attempts,
             limit: job.limit,
+            after_ms: job.due.after_ms,
+            at_ms: job.due.at_ms,
         }
     }
 
@@ -158,7 +162,7 @@ impl<'a> Request<'a> {
 
 /// Reads the reply of `count_jobs`: the jobs in each state, the age of the oldest due job, and the
 /// time.
-pub(super) fn counts((jobs, oldest_due_ms, now): ([u64; 5], Option<u64>, u64)) -> JobCounts {
+pub(super) fn counts((jobs, oldest_due_ms, now): ([u64; 6], Option<u64>, u64)) -> JobCounts {
     JobCounts::new(jobs, oldest_due_ms.map(Duration::from_millis), now)
 }
 
@@ -227,7 +231,7 @@ impl Job {
 #[derive(Deserialize)]
 pub(super) struct Leased {
     leased: Vec<Job>,
-    dead: Vec<Uuid>,
+    dead: Vec<Job>,
     unsupported: Vec<Job>,
     next_ms: Option<u64>,
 }
@@ -239,9 +243,14 @@ impl Leased {
             position: job.state_us,
             payload: job.payload,
         };
+        let dead = |job: Job| DeadJob {
+            id: job.id,
+            group: job.key,
+            payload: job.payload,
+        };
         Some(LeasedJobs {
             leased: self.leased.into_iter().map(Job::into_leased).collect::<Option<_>>()?,
-            dead: self.dead,
+            dead: self.dead.into_iter().map(dead).collect(),
             unsupported: self.unsupported.into_iter().map(unsupported).collect(),
             next: self.next_ms.map(Duration::from_millis),
             lost_to_eviction: None,

@@ -1,5 +1,7 @@
 //! Serializes the arguments of a call into a job, and reads them back by parameter name.
 
+use std::path::{Path, PathBuf};
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
@@ -7,8 +9,34 @@ use serde_json::value::RawValue;
 use crate::encoding::{self, EncodingError, Fields};
 use crate::jobs::failure_reason::FailureReason;
 
-/// A parameter type that can be stored in a job. Equivalent to `Serialize + DeserializeOwned`; the
-/// trait gives a clearer compile error.
+/// The `T` of a parameter of type `T` or `&T`. Unlike `ToOwned`, this needs no `Clone`.
+#[diagnostic::on_unimplemented(
+    message = "a parameter of type `&{Self}` cannot be stored in a job",
+    label = "write an owned type, or add `#[state]` if the worker provides the value"
+)]
+pub trait Lent {
+    /// The value that the worker passes or lends to the function.
+    type Owned;
+}
+
+impl<T> Lent for T {
+    type Owned = T;
+}
+
+impl Lent for str {
+    type Owned = String;
+}
+
+impl<T> Lent for [T] {
+    type Owned = Vec<T>;
+}
+
+impl Lent for Path {
+    type Owned = PathBuf;
+}
+
+/// A parameter type that serde can store in a job. The trait gives a clearer compile error than
+/// serde's.
 #[diagnostic::on_unimplemented(
     message = "a parameter of type `{Self}` cannot be stored in a job",
     label = "`on_conflict = \"queue\"` stores the arguments, so this type must be `serde::Serialize` and `serde::Deserialize`",
@@ -16,20 +44,20 @@ use crate::jobs::failure_reason::FailureReason;
     note = "for a type from another crate: enable that crate's `serde` feature",
     note = "for a value that the worker provides, such as a connection or a client: write `#[state] name: &{Self}`"
 )]
-pub trait Argument: Sized {
+pub trait Argument: Lent {
     #[doc(hidden)]
     fn store(&self) -> Result<Box<RawValue>, EncodingError>;
     #[doc(hidden)]
-    fn restore(text: &str) -> Result<Self, EncodingError>;
+    fn restore(text: &str) -> Result<Self::Owned, EncodingError>;
 }
 
 #[diagnostic::do_not_recommend]
-impl<T: Serialize + DeserializeOwned> Argument for T {
+impl<T: Serialize + Lent<Owned: Serialize + DeserializeOwned> + ?Sized> Argument for T {
     fn store(&self) -> Result<Box<RawValue>, EncodingError> {
-        encoding::encode(self, encoding::read_back::<T>)
+        encoding::encode(self, encoding::read_back::<T::Owned>)
     }
 
-    fn restore(text: &str) -> Result<Self, EncodingError> {
+    fn restore(text: &str) -> Result<Self::Owned, EncodingError> {
         encoding::decode(text)
     }
 }
@@ -38,19 +66,19 @@ impl<T: Serialize + DeserializeOwned> Argument for T {
 ///
 /// The generated code serializes and deserializes `T` only through one `Parameter` constant. If `T`
 /// cannot be serialized, the user therefore gets one compile error rather than several.
-pub struct Parameter<T> {
+pub struct Parameter<T: Lent + ?Sized> {
     name: &'static str,
     /// The parameter's names in earlier versions of the application.
     aliases: &'static [&'static str],
     store: fn(&T) -> Result<Box<RawValue>, EncodingError>,
-    restore: fn(&str) -> Result<T, EncodingError>,
+    restore: fn(&str) -> Result<T::Owned, EncodingError>,
     /// The value for jobs that were enqueued before the parameter was added.
-    default: Option<fn() -> T>,
+    default: Option<fn() -> T::Owned>,
 }
 
 /// Creates a [`Parameter`] called `name`.
 #[must_use]
-pub const fn parameter<T: Argument>(name: &'static str) -> Parameter<T> {
+pub const fn parameter<T: Argument + ?Sized>(name: &'static str) -> Parameter<T> {
     Parameter {
         name,
         aliases: &[],
@@ -60,7 +88,7 @@ pub const fn parameter<T: Argument>(name: &'static str) -> Parameter<T> {
     }
 }
 
-impl<T> Parameter<T> {
+impl<T: Lent + ?Sized> Parameter<T> {
     /// Sets the earlier names of the parameter: `#[serde(alias = "…")]`.
     #[must_use]
     pub const fn aliases(mut self, aliases: &'static [&'static str]) -> Self {
@@ -70,7 +98,7 @@ impl<T> Parameter<T> {
 
     /// Sets the function that provides the value if a job lacks this argument: `#[serde(default)]`.
     #[must_use]
-    pub const fn default(mut self, default: fn() -> T) -> Self {
+    pub const fn default(mut self, default: fn() -> T::Owned) -> Self {
         self.default = Some(default);
         self
     }
@@ -81,7 +109,7 @@ impl<T> Parameter<T> {
     /// # Errors
     ///
     /// If the argument is missing or has another type. The error says how to fix it.
-    pub fn read(&self, arguments: &Stored) -> Result<T, Unreadable> {
+    pub fn read(&self, arguments: &Stored) -> Result<T::Owned, Unreadable> {
         match (self.find(arguments), self.default) {
             (None, Some(default)) => Ok(default()),
             (found, _) => self.restore(found),
@@ -93,7 +121,7 @@ impl<T> Parameter<T> {
         names.find_map(|name| arguments.0.get(*name)).map(|text| text.get())
     }
 
-    fn restore(&self, found: Option<&str>) -> Result<T, Unreadable> {
+    fn restore(&self, found: Option<&str>) -> Result<T::Owned, Unreadable> {
         let name = self.name;
         match found {
             Some(text) => (self.restore)(text)
@@ -146,7 +174,7 @@ impl Unreadable {
         Self {
             cause: FailureReason::MissingState,
             reason: format!(
-                "this worker cannot run `{path}`, which needs a `#[state]` value of type `{state}`; provide the value with \
+                "this worker cannot run `{path}`, which needs a value of type `{state}`; provide it, or an `Arc` of it, with \
                  `manager.worker().state(…)`"
             ),
         }
@@ -172,7 +200,7 @@ impl Arguments {
 
     /// Serializes `value` and adds it under the name of `parameter`. If that fails, `self` keeps
     /// the error and ignores further arguments.
-    pub fn with<T>(mut self, parameter: &Parameter<T>, value: &T) -> Self {
+    pub fn with<T: Lent + ?Sized>(mut self, parameter: &Parameter<T>, value: &T) -> Self {
         if let Ok(arguments) = &mut self.0 {
             match (parameter.store)(value) {
                 Ok(value) => drop(arguments.insert(parameter.name.to_owned(), value)),

@@ -5,7 +5,7 @@
 //! {"version": 1, "function": "shop::ship", "arguments": {"id": 42}, "trace": {"traceparent": "00-…"}}
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -28,7 +28,7 @@ pub(crate) struct Payload {
     pub(crate) function: String,
     pub(crate) arguments: Stored,
     /// The caller's trace context, as written by `TracePropagation::inject`.
-    pub(crate) trace: BTreeMap<String, String>,
+    pub(crate) trace: HashMap<String, String>,
 }
 
 impl Payload {
@@ -103,7 +103,7 @@ mod tests {
         let payload = Payload {
             function: "shop::ship".to_owned(),
             arguments: Stored(serde_json::from_str(r#"{"id": 42}"#).unwrap()),
-            trace: BTreeMap::from([("traceparent".to_owned(), "00-1".to_owned())]),
+            trace: HashMap::from([("traceparent".to_owned(), "00-1".to_owned())]),
         };
         let read = Payload::decode(&payload.encode()).ok().unwrap();
         assert_eq!(read.function, "shop::ship");
@@ -116,7 +116,7 @@ mod tests {
         let payload = Payload {
             function: "shop::ship".to_owned(),
             arguments: Stored::default(),
-            trace: BTreeMap::new(),
+            trace: HashMap::new(),
         };
         let text: serde_json::Value = serde_json::from_str(&payload.encode()).unwrap();
         assert_eq!(text, json!({"version": 1, "function": "shop::ship", "arguments": {}}));

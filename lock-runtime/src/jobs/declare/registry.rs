@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::time::Duration;
 
-use super::arguments::{Parameter, Stored, Unreadable};
+use super::arguments::{Lent, Parameter, Stored, Unreadable};
 use super::run::JobRun;
 use super::state::WorkerState;
 use crate::error::LockError;
@@ -21,19 +21,21 @@ pub struct Function {
     pub(crate) path: &'static str,
     /// The function's paths in earlier versions of the application.
     formerly: &'static [&'static str],
-    pub(crate) delay: Duration,
+    pub(crate) retry_delay: Duration,
     pub(crate) attempts: u32,
     pub(crate) coalesces: bool,
     inputs: &'static [&'static dyn Input],
     pub(crate) run: fn(JobRun) -> Running,
+    /// See [`method`](Self::method).
+    type_names: Option<fn() -> [&'static str; 2]>,
 }
 
 impl Function {
-    /// Creates a `Function`. `delay` and `attempts` are the attribute's options.
+    /// Creates a `Function`. `retry_delay` and `attempts` are the attribute's options.
     #[must_use]
     pub const fn new(
         path: &'static str,
-        delay: Duration,
+        retry_delay: Duration,
         attempts: u32,
         inputs: &'static [&'static dyn Input],
         run: fn(JobRun) -> Running,
@@ -41,11 +43,12 @@ impl Function {
         Self {
             path,
             formerly: &[],
-            delay,
+            retry_delay,
             attempts,
             coalesces: false,
             inputs,
             run,
+            type_names: None,
         }
     }
 
@@ -54,6 +57,25 @@ impl Function {
     pub const fn coalesce(mut self) -> Self {
         self.coalesces = true;
         self
+    }
+
+    /// Marks the function as a method. `type_names` returns the compiler's names for the method
+    /// that the worker calls, and for an item inside the annotated method.
+    #[must_use]
+    pub const fn method(mut self, type_names: fn() -> [&'static str; 2]) -> Self {
+        self.type_names = Some(type_names);
+        self
+    }
+
+    /// Returns true if `<Type>::name` is not the annotated method. A macro cannot see the trait of
+    /// an `impl`, and that path prefers an inherent method.
+    fn is_shadowed(&self) -> bool {
+        self.type_names.is_some_and(|type_names| {
+            let [called, inner_item] = type_names();
+            // The name of a trait method is `<Type as Trait>::name`.
+            let inherent = called.rsplit_once("::").filter(|_| !called.starts_with('<'));
+            inherent.is_some_and(|(its_impl, _)| !inner_item.starts_with(its_impl))
+        })
     }
 
     /// Sets the option `formerly`. Jobs that were enqueued under these paths run this function.
@@ -80,7 +102,7 @@ impl Function {
     /// in the worker's `state`.
     pub(crate) fn check(&self, arguments: &Stored, state: &WorkerState) -> Result<(), Unreadable> {
         self.inputs.iter().try_for_each(|input| match input.state_type() {
-            Some(wanted) if !state.has(wanted.id) => Err(Unreadable::state(self.path, wanted.name)),
+            Some(wanted) if !(wanted.is_in)(state) => Err(Unreadable::state(self.path, wanted.name)),
             _ => input.check(arguments),
         })
     }
@@ -122,16 +144,16 @@ pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running
 
 /// A `#[state]` parameter of type `&T`. The macro generates one `State` constant per parameter and
 /// names `T` only there, so that an invalid `T` causes only one compile error.
-pub struct State<T>(PhantomData<fn() -> T>);
+pub struct State<T: ?Sized>(PhantomData<fn(&T)>);
 
 /// Describes a `#[state]` parameter of type `&T`. There is no `T: Sync` bound, because
 /// `Worker::state` already has one, and the user would get the same compile error twice.
 #[must_use]
-pub const fn state<T: Any>() -> State<T> {
+pub const fn state<T: Any + ?Sized>() -> State<T> {
     State(PhantomData)
 }
 
-impl<T> Input for Parameter<T> {
+impl<T: Lent + ?Sized> Input for Parameter<T> {
     fn state_type(&self) -> Option<StateType> {
         None
     }
@@ -142,11 +164,12 @@ impl<T> Input for Parameter<T> {
     }
 }
 
-impl<T: Any> Input for State<T> {
+impl<T: Any + ?Sized> Input for State<T> {
     fn state_type(&self) -> Option<StateType> {
         Some(StateType {
             id: TypeId::of::<T>(),
             name: type_name::<T>(),
+            is_in: |state| state.get::<T>().is_some(),
         })
     }
 
@@ -155,7 +178,7 @@ impl<T: Any> Input for State<T> {
     }
 }
 
-impl<T: Any> State<T> {
+impl<T: Any + ?Sized> State<T> {
     /// Returns the worker's value for this parameter.
     ///
     /// # Errors
@@ -170,6 +193,7 @@ impl<T: Any> State<T> {
 pub struct StateType {
     id: TypeId,
     name: &'static str,
+    is_in: fn(&WorkerState) -> bool,
 }
 
 /// All functions with `on_conflict = "queue"` in the binary. The linker collects the entries from
@@ -197,9 +221,8 @@ macro_rules! __submit {
 pub(crate) struct Functions(BTreeMap<&'static str, &'static Function>);
 
 impl Functions {
-    /// Collects the registered functions. Fails with [`LockError::InvalidWorker`] if two functions
-    /// have the same path (`formerly` included), or a function has two `#[state]` parameters of the
-    /// same type.
+    /// Collects the registered functions. Fails with [`LockError::InvalidWorker`] if a job could
+    /// run the wrong function, or get the wrong state.
     pub(crate) fn of_this_program() -> Result<Self, LockError> {
         let functions = DISTRIBUTED_LOCK_FUNCTIONS.iter().copied();
         // Add the test function by hand: within this crate, the `unsafe_code` lint rejects
@@ -211,22 +234,33 @@ impl Functions {
 
     fn of(functions: impl Iterator<Item = &'static Function>) -> Result<Self, String> {
         let mut by_path: BTreeMap<&'static str, &'static Function> = BTreeMap::new();
+        let mut problems = Vec::new();
         for function in functions {
             let path = function.path;
             for known in std::iter::once(&path).chain(function.formerly) {
                 if let Some(other) = by_path.insert(known, function) {
-                    return Err(same_path_text(known, function, other));
+                    problems.push(same_path_text(known, function, other));
                 }
+            }
+            if function.is_shadowed() {
+                problems.push(format!(
+                    "the queued trait method `{path}` has the name of an inherent method, which a worker would call \
+                     instead; rename one of them, or move `#[distributed_lock]` to the inherent method"
+                ));
             }
             let mut seen = HashSet::new();
             if let Some(repeated) = function.states().find(|state| !seen.insert(state.id)) {
-                return Err(format!(
+                problems.push(format!(
                     "`{path}` has two `#[state]` parameters of the type `{}`, but a worker has only one value per type; wrap one of the two in a newtype",
                     repeated.name
                 ));
             }
         }
-        Ok(Self(by_path))
+        if problems.is_empty() {
+            Ok(Self(by_path))
+        } else {
+            Err(problems.join(". Also, "))
+        }
     }
 
     /// Returns a warning for each `#[state]` parameter for which this worker has no value. A
@@ -235,7 +269,7 @@ impl Functions {
         // Skip the entries for `formerly` paths, so that each function is reported only once.
         let functions = self.0.iter().filter(|(path, function)| **path == function.path);
         functions.flat_map(move |(path, function)| {
-            let missing = function.states().filter(|input| !state.has(input.id));
+            let missing = function.states().filter(|input| !(input.is_in)(state));
             missing.map(|input| Unreadable::state(path, input.name).reason)
         })
     }
@@ -243,6 +277,25 @@ impl Functions {
     pub(crate) fn get(&self, path: &str) -> Option<&'static Function> {
         self.0.get(path).copied()
     }
+
+    /// Says what to do about a job whose function this program lacks.
+    pub(crate) fn explain_missing(&self, path: &str) -> String {
+        let mut reason = format!(
+            "the worker has no queued function `{path}`; deploy a worker that has it, or add `formerly = \"{path}\"` \
+             if it was renamed"
+        );
+        let name = crate_name(path);
+        if !self.0.values().any(|function| crate_name(function.path) == name) {
+            reason += &format!(
+                ". If the worker's code never names the crate `{name}`, it is not linked: add `use {name} as _;`"
+            );
+        }
+        reason
+    }
+}
+
+fn crate_name(path: &str) -> &str {
+    path.split_once("::").map_or(path, |(name, _)| name)
 }
 
 fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
@@ -304,6 +357,17 @@ mod tests {
             assert!(refusal.contains("`shop::send`"), "{refusal}");
         }
         assert!(refusal(&[&RENAMED, &RIVAL]).contains("under `shop::post`"));
+    }
+
+    #[test]
+    fn missing_crate_is_reported_as_not_linked() {
+        let functions = Functions::of([&SHIP].into_iter()).ok().unwrap();
+        assert!(
+            functions
+                .explain_missing("domain::Orders::ship")
+                .contains("`use domain as _;`")
+        );
+        assert!(!functions.explain_missing("shop::bill").contains("as _"));
     }
 
     #[test]

@@ -53,6 +53,9 @@ pub(crate) trait Runner: Send + Sync {
 
     /// Records that the body succeeded, so that the job counts as done even if its task is dropped.
     fn record_success(&self);
+
+    /// Records that `retry_if` has refused the error of the body.
+    fn record_permanent_error(&self);
 }
 
 #[derive(Debug)]
@@ -93,7 +96,7 @@ impl JobRun {
         &self.0.arguments
     }
 
-    pub(crate) fn state<T: Any>(&self) -> Result<&T, Unreadable> {
+    pub(crate) fn state<T: Any + ?Sized>(&self) -> Result<&T, Unreadable> {
         let state = self.0.state.get();
         state.ok_or_else(|| Unreadable::state(self.0.function, type_name::<T>()))
     }

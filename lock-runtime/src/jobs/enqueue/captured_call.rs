@@ -24,17 +24,8 @@ pub(crate) struct CapturedCall {
     pub(crate) manager: Option<LockManager>,
     pub(crate) key: Key,
     pub(crate) function: &'static Function,
-    pub(crate) delay: Duration,
+    pub(crate) retry_delay: Duration,
     pub(crate) arguments: Arguments,
-}
-
-impl CapturedCall {
-    /// Returns the attribute's manager, or else the installed one.
-    pub(crate) fn take_manager(&mut self) -> Result<LockManager, LockError> {
-        let manager = self.manager.take().or_else(LockManager::current);
-        let key = Some(self.key.clone());
-        manager.ok_or(LockError::NoManager { key })
-    }
 }
 
 /// Polls `call` once. `method` is the user's entry point, for the error message.

@@ -1,6 +1,8 @@
 //! Turns a call into a job, and stores it.
 
 pub(super) mod captured_call;
+mod due;
+pub(super) mod future;
 #[cfg(feature = "postgres")]
 pub(super) mod prepared_job;
 pub(super) mod request;

@@ -1,13 +1,20 @@
 //! `PreparedJob`: a job that is enqueued inside the user's PostgreSQL transaction.
 
 use std::fmt;
+use std::time::{Duration, SystemTime};
 
 use super::captured_call::capture;
+use super::due::Due;
 use super::request::new_job;
+use crate::backend::jobs::NewJob;
 use crate::backend::postgres::{jobs, json};
 use crate::error::LockError;
 use crate::jobs::declare::return_type::Queued;
 use crate::jobs::ticket::Ticket;
+use crate::key::Key;
+use crate::lease::Lease;
+use crate::lease::reentrancy::current;
+use crate::manager::LockManager;
 
 /// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.
 ///
@@ -17,8 +24,16 @@ use crate::jobs::ticket::Ticket;
 #[derive(Clone)]
 #[must_use = "the job is not enqueued until `PreparedJob::SQL` runs in a transaction"]
 pub struct PreparedJob {
+    key: Key,
+    job: NewJob,
+    /// `job`, encoded.
     value: String,
-    ticket: Ticket,
+    /// True if the function has the option `manager`.
+    #[cfg_attr(
+        not(feature = "__sqlx"),
+        expect(dead_code, reason = "only `TiedTransaction` reads it")
+    )]
+    names_manager: bool,
 }
 
 impl PreparedJob {
@@ -31,6 +46,9 @@ impl PreparedJob {
     ///
     /// Pass the function's future directly. `call` is polled once, so any code that you wrap around
     /// the function runs immediately.
+    ///
+    /// The job belongs to the function's `manager`. Without that option, it belongs to the manager
+    /// of the enclosing locked body, or else to [`LockManager::current`].
     ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
@@ -58,15 +76,75 @@ impl PreparedJob {
     /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and
     ///   [`LockError::JobTooLarge`], as for every job.
     pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {
-        let mut call = capture("PreparedJob::new", call)?;
-        let manager = call.take_manager()?;
-        manager.0.context.add_namespace(&mut call.key)?;
-        manager.0.context.capabilities.require_transactions(&call.key)?;
-        let (key, job) = new_job(&manager, call)?;
+        Self::of("PreparedJob::new", call, None)
+    }
+
+    /// `tied` is the lease of the transaction, which may have left its body.
+    fn of(method: &'static str, call: impl Future, tied: Option<&Lease>) -> Result<Self, LockError> {
+        let mut call = capture(method, call)?;
+        let (named, body, default) = (call.manager.take(), current(), LockManager::current());
+        let context = match (&named, body.as_ref().or(tied), &default) {
+            (Some(manager), _, _) | (None, None, Some(manager)) => &manager.0.context,
+            (None, Some(lease), _) => &lease.inner().context,
+            (None, None, None) => return Err(LockError::NoManager { key: Some(call.key) }),
+        };
+        context.add_namespace(&mut call.key)?;
+        context.capabilities.require_transactions(&call.key)?;
+        let (key, job) = new_job(context, call)?;
         Ok(Self {
-            value: json::encode(&jobs::enqueue_request(key.namespace(), &job)),
-            ticket: Ticket(job.id),
+            value: encode(&key, &job),
+            key,
+            job,
+            names_manager: named.is_some(),
         })
+    }
+
+    /// Makes the job due `delay` after the statement has run, as
+    /// [`Enqueue::delay`](crate::jobs::Enqueue::delay) does. The statement fails for a delay far
+    /// above 100 years.
+    ///
+    /// ```
+    /// # fn example(job: lock_runtime::jobs::PreparedJob) {
+    /// let tomorrow = job.delay(std::time::Duration::from_secs(86_400));
+    /// # }
+    /// ```
+    pub fn delay(self, delay: Duration) -> Self {
+        self.due(Due::After(delay))
+    }
+
+    /// Makes the job due at `time`, as [`Enqueue::at`](crate::jobs::Enqueue::at) does. The statement
+    /// fails for a time far more than 100 years ahead.
+    ///
+    /// ```
+    /// # fn example(job: lock_runtime::jobs::PreparedJob, deadline: std::time::SystemTime) {
+    /// let reminder = job.at(deadline);
+    /// # }
+    /// ```
+    pub fn at(self, time: SystemTime) -> Self {
+        self.due(Due::At(time))
+    }
+
+    fn due(mut self, due: Due) -> Self {
+        (self.job.due, self.job.digest) = (due.into(), None);
+        self.value = encode(&self.key, &self.job);
+        self
+    }
+
+    /// Checks that the job suits a transaction that is tied to `lease`, and sets its time.
+    #[cfg(feature = "__sqlx")]
+    pub(crate) fn for_transaction(self, lease: &Lease, due: Option<Due>) -> Result<Self, LockError> {
+        let (own, tied) = (self.key.namespace(), &lease.inner().context.namespace);
+        if own != tied && !self.names_manager {
+            let reason = format!(
+                "the job is in the namespace {own:?}, but the transaction's lock is in {tied:?}; prepare the job in \
+                 the body that holds this lock, or give its function the option `manager`"
+            );
+            return Err(LockError::invalid_option(Some(&self.key), "manager", reason));
+        }
+        match due {
+            Some(due) => due.check(&self.key).map(|()| self.due(due)),
+            None => Ok(self),
+        }
     }
 
     /// Returns the encoded job, to bind to `$1` in [`PreparedJob::SQL`].
@@ -79,15 +157,19 @@ impl PreparedJob {
     /// commit.
     #[must_use]
     pub fn ticket(&self) -> Ticket {
-        self.ticket
+        Ticket(self.job.id)
     }
+}
+
+fn encode(key: &Key, job: &NewJob) -> String {
+    json::encode(&jobs::enqueue_request(key.namespace(), job))
 }
 
 // `Debug` is implemented by hand to omit the arguments, which may be secret.
 impl fmt::Debug for PreparedJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PreparedJob")
-            .field("ticket", &self.ticket)
+            .field("ticket", &self.ticket())
             .finish_non_exhaustive()
     }
 }
@@ -96,23 +178,23 @@ impl fmt::Debug for PreparedJob {
 /// `on_conflict = "queue"`, or a [`PreparedJob`].
 pub trait IntoJob {
     #[doc(hidden)]
-    fn into_job(self) -> Result<PreparedJob, LockError>;
+    fn into_job(self, tied: &Lease) -> Result<PreparedJob, LockError>;
 }
 
 impl<F: Future<Output = Result<T, E>>, T: Queued, E> IntoJob for F {
-    fn into_job(self) -> Result<PreparedJob, LockError> {
-        PreparedJob::new(self)
+    fn into_job(self, tied: &Lease) -> Result<PreparedJob, LockError> {
+        PreparedJob::of("enqueue", self, Some(tied))
     }
 }
 
 impl IntoJob for PreparedJob {
-    fn into_job(self) -> Result<PreparedJob, LockError> {
+    fn into_job(self, _: &Lease) -> Result<PreparedJob, LockError> {
         Ok(self)
     }
 }
 
 impl IntoJob for &PreparedJob {
-    fn into_job(self) -> Result<PreparedJob, LockError> {
+    fn into_job(self, _: &Lease) -> Result<PreparedJob, LockError> {
         Ok(self.clone())
     }
 }

@@ -1,7 +1,7 @@
 //! Enqueues a job: on request, when a call finds its lock held, or when earlier jobs are waiting
 //! for its key.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use super::captured_call::CapturedCall;
+use super::due::Due;
 use crate::backend::Applied;
-use crate::backend::jobs::{EnqueueReply, NewJob};
+use crate::backend::jobs::{DueTime, EnqueueReply, NewJob};
 use crate::context::ManagerContext;
 use crate::context::warnings::Warning;
 use crate::error::LockError;
@@ -45,8 +46,11 @@ pub(crate) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
 }
 
 pub(crate) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Result<Ticket, LockError> {
-    let mut call = call?;
-    enqueue(&call.take_manager()?, call).await
+    let call = call?;
+    match call.manager.clone().or_else(LockManager::current) {
+        Some(manager) => enqueue(&manager, call, None).await,
+        None => Err(LockError::NoManager { key: Some(call.key) }),
+    }
 }
 
 /// Enqueues a job, and returns its ticket once the backend has confirmed it.
@@ -54,14 +58,20 @@ pub(crate) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Res
 /// The ticket is generated before the first request, so that a retry does not enqueue the job
 /// twice. If this future is dropped or the request times out, a background request withdraws the
 /// job. With `coalesce` it stays, because other calls may already rely on it.
-pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall) -> Result<Ticket, LockError> {
+pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Option<Due>) -> Result<Ticket, LockError> {
     let (client, function) = (JobClient::new(manager, Some(&call.key))?, call.function);
-    let (key, job) = new_job(manager, call)?;
+    let (key, mut job) = new_job(&client.context, call)?;
+    if let Some(due) = due {
+        due.check(&key)?;
+        (job.due, job.digest) = (due.into(), None);
+    }
     let ticket = Ticket(job.id);
     let mut pending = PendingEnqueue {
         client: &client,
         ticket,
-        must_withdraw: !function.coalesces,
+        key: key.clone(),
+        function: function.path,
+        must_withdraw: job.digest.is_none(),
     };
     let request = client.request_for_call(move |store, timeout| store.enqueue(&job, timeout));
     let reply = request.await;
@@ -78,14 +88,14 @@ pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall) -> Result
     }
 }
 
-pub(crate) fn new_job(manager: &LockManager, call: CapturedCall) -> Result<(Key, NewJob), LockError> {
-    let (settings, key, function) = (&manager.0.context.queue, call.key, call.function);
+pub(crate) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(Key, NewJob), LockError> {
+    let (settings, key, function) = (&context.queue, call.key, call.function);
     let arguments = call.arguments.0.map_err(|unstorable| LockError::Unstorable {
         key: key.clone(),
         argument: unstorable.name,
         source: unstorable.error,
     })?;
-    let mut trace = BTreeMap::new();
+    let mut trace = HashMap::new();
     if let Some(propagation) = &settings.propagation {
         propagation.inject(&mut trace);
     }
@@ -108,10 +118,11 @@ pub(crate) fn new_job(manager: &LockManager, call: CapturedCall) -> Result<(Key,
         payload,
         // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would stay
         // zero when it is doubled for each retry.
-        delay: call.delay.max(Duration::from_millis(1)),
+        delay: call.retry_delay.max(Duration::from_millis(1)),
         digest,
         max_attempts: function.attempts,
         limit: settings.max_jobs,
+        due: DueTime::default(),
     };
     Ok((key, job))
 }
@@ -120,6 +131,8 @@ pub(crate) fn new_job(manager: &LockManager, call: CapturedCall) -> Result<(Key,
 struct PendingEnqueue<'a> {
     client: &'a JobClient,
     ticket: Ticket,
+    key: Key,
+    function: &'static str,
     must_withdraw: bool,
 }
 
@@ -129,13 +142,14 @@ impl Drop for PendingEnqueue<'_> {
             return;
         }
         let (Ticket(id), context) = (self.ticket, Arc::clone(&self.client.context));
+        let (key, function) = (self.key.clone(), self.function);
         self.client.request_in_background(
             &TaskTracker::new(),
             WITHDRAWAL_RETRY,
             move |store, timeout| store.withdraw(id, timeout),
             move |withdrawn| {
                 if let Err(failure) = withdrawn {
-                    log_not_withdrawn(&context, Ticket(id), &failure.reason);
+                    log_not_withdrawn(&context, &key, function, Ticket(id), &failure.reason);
                 }
             },
         );
@@ -146,9 +160,10 @@ fn log_stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
     debug!(key = %shown(key, redact), function, %ticket, "job enqueued");
 }
 
-fn log_not_withdrawn(context: &ManagerContext, ticket: Ticket, reason: &str) {
+fn log_not_withdrawn(context: &ManagerContext, key: &Key, function: &str, ticket: Ticket, reason: &str) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) {
-        warn!(%ticket, reason, suppressed, "could not remove a job from the queue after a failed or cancelled enqueue; \
-            the job may still run");
+        let key = shown(key, context.redact_keys);
+        warn!(function, %ticket, %key, reason, suppressed, "could not remove a job from the queue after a failed or \
+            cancelled enqueue; the job may still run");
     }
 }

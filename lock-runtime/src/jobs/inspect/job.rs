@@ -111,13 +111,13 @@ impl Job {
         system_time(self.record.stored).unwrap_or(UNIX_EPOCH)
     }
 
-    /// Returns the scheduled time of the next attempt. The job may run earlier if its lock is
-    /// released.
+    /// Returns the time at which the next attempt is or was due.
     ///
-    /// `None` unless the state is [`JobState::Due`] or [`JobState::Delayed`].
+    /// `None` unless the state is [`JobState::Due`], [`JobState::Delayed`] or
+    /// [`JobState::Scheduled`].
     #[must_use]
     pub fn next_attempt_at(&self) -> Option<SystemTime> {
-        self.time_in_state(&[JobState::Due, JobState::Delayed])
+        self.time_in_state(&[JobState::Due, JobState::Delayed, JobState::Scheduled])
     }
 
     /// Returns the time at which other workers may take over the job. Its worker keeps extending

@@ -15,6 +15,7 @@ use crate::error::LockError;
 use crate::jobs::client::{JobClient, StoreRequest};
 use crate::jobs::declare::return_type::Queued;
 use crate::jobs::enqueue::captured_call::capture;
+use crate::jobs::enqueue::future::Enqueue;
 use crate::jobs::enqueue::request::enqueue;
 use crate::jobs::failure_reason::FailureReason;
 use crate::jobs::ticket::Ticket;
@@ -83,9 +84,9 @@ impl Queue {
     /// Returns the job's ticket once the server has stored the job.
     ///
     /// Pass the function's future directly, without `.await`. Its body does not run here, but code
-    /// that you wrap around the function does. The job runs after the earlier jobs for its key, and
-    /// its first attempt does not wait for `delay`. With `coalesce`, the ticket may be that of an
-    /// earlier call.
+    /// that you wrap around the function does. The job runs after the earlier jobs for its key. To
+    /// run it later, add [`delay`](Enqueue::delay) or [`at`](Enqueue::at). With `coalesce`, the
+    /// ticket may be that of an earlier call.
     ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
@@ -114,20 +115,23 @@ impl Queue {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the job is withdrawn, unless a worker already has it or the
-    /// function has `coalesce`.
-    pub async fn enqueue<T: Queued, E>(&self, call: impl Future<Output = Result<T, E>>) -> Result<Ticket, LockError> {
-        let mut call = capture("enqueue", call)?;
-        self.manager.0.context.add_namespace(&mut call.key)?;
-        if call
-            .manager
-            .as_ref()
-            .is_some_and(|own| !Arc::ptr_eq(&own.0, &self.manager.0))
-        {
-            let reason = "the function's `manager` is not the manager of this queue; use that manager's `queue()`";
-            return Err(LockError::invalid_option(Some(&call.key), "manager", reason));
-        }
-        enqueue(&self.manager, call).await
+    /// If the future is dropped, the job is withdrawn, unless a worker already has it or other
+    /// calls may have been coalesced with it.
+    pub fn enqueue<T: Queued, E>(&self, call: impl Future<Output = Result<T, E>>) -> Enqueue<'static> {
+        let (manager, call) = (self.manager.clone(), capture("enqueue", call));
+        Enqueue::new(|due| async move {
+            let mut call = call?;
+            manager.0.context.add_namespace(&mut call.key)?;
+            if call
+                .manager
+                .as_ref()
+                .is_some_and(|own| !Arc::ptr_eq(&own.0, &manager.0))
+            {
+                let reason = "the function's `manager` is not the manager of this queue; use that manager's `queue()`";
+                return Err(LockError::invalid_option(Some(&call.key), "manager", reason));
+            }
+            enqueue(&manager, call, due).await
+        })
     }
 
     /// Returns the number of jobs in each state.

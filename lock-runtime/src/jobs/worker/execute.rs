@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tracing::{Instrument, Span};
+use tracing::Instrument;
 
 use super::telemetry;
 use super::turn::{Turn, with_jitter};
@@ -18,6 +18,7 @@ use crate::jobs::declare::run::{JobRun, RunReport};
 use crate::jobs::declare::state::WorkerState;
 use crate::jobs::failure_reason::FailureReason;
 use crate::manager::LockManager;
+use crate::manager::thread_default::WORKER;
 use crate::sync::Mutex;
 
 /// How long a suspect job is postponed while this worker runs another one. A job is suspect if a
@@ -46,9 +47,9 @@ impl WorkerContext {
         catch_unwind(AssertUnwindSafe(supports)).ok().flatten().is_some()
     }
 
-    fn report_unsupported(&self, function: &str, reason: &str) {
+    fn report_unsupported(&self, function: &str, job: &LeasedJob, reason: &str) {
         if self.reported_functions.lock().insert(function.to_owned()) {
-            telemetry::unsupported(function, reason, self.manager.0.context.redact_keys);
+            telemetry::unsupported(&self.manager.0.context, job, reason);
         }
     }
 }
@@ -58,62 +59,61 @@ impl WorkerContext {
 /// If this future is dropped, the body is dropped first, then the lock is released, and finally the
 /// job is returned to the queue.
 pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
-    let job = &turn.job;
+    let (manager, job) = (&context.manager.0.context, &turn.job);
+    let payload = Payload::decode(&job.payload);
+    let span = telemetry::run_span(manager, payload.as_ref().ok(), job);
+    let work = async {
+        let result = match payload {
+            Ok(payload) => run_function(&context, &turn, payload).await,
+            Err(Undecodable::Newer(reason)) => JobResult::unsupported(FailureReason::Unreadable, &reason),
+            Err(Undecodable::Broken(reason)) => JobResult::dead(FailureReason::Unreadable, &reason),
+        };
+        match turn.settle(result.clone()).await {
+            Ok(reply) => telemetry::run_settled(&span, job, &result, reply, manager),
+            Err(failure) => telemetry::not_settled(manager, job, &failure.reason),
+        }
+    };
+    WORKER
+        .scope(context.manager.clone(), work.instrument(span.clone()))
+        .await;
+}
+
+async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payload) -> JobResult {
+    let (job, path) = (&turn.job, &payload.function);
     if !turn.has_slot() {
-        let result = JobResult::Postponed {
+        return JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),
             error: Some(SUSPECT_ERROR.to_owned()),
         };
-        return finish(&context, &turn, None, result).await;
     }
-    let payload = match Payload::decode(&job.payload) {
-        Ok(payload) => payload,
-        Err(undecodable) => {
-            let result = match undecodable {
-                Undecodable::Newer(reason) => JobResult::unsupported(FailureReason::Unreadable, &reason),
-                Undecodable::Broken(reason) => JobResult::dead(FailureReason::Unreadable, &reason),
-            };
-            return finish(&context, &turn, None, result).await;
+    let Some(function) = context.functions.get(path) else {
+        let reason = context.functions.explain_missing(path);
+        context.report_unsupported(path, job, &reason);
+        return JobResult::unsupported(FailureReason::UnknownFunction, &reason);
+    };
+    let job_run = JobRun::new(
+        function.path,
+        payload.arguments,
+        context.state.clone(),
+        Arc::clone(turn) as _,
+    );
+    let result = match AssertUnwindSafe((function.run)(job_run.clone())).catch_unwind().await {
+        Ok(()) => JobResult::of(job_run.take_report(), context, path, job),
+        Err(panic) => JobResult::again(
+            FailureReason::Panicked,
+            job,
+            panic_message(&*panic).unwrap_or(NO_MESSAGE),
+        ),
+    };
+    match result {
+        // The shutdown may be the cause of an error or a panic.
+        JobResult::Retry { error, .. } if turn.was_shut_down() => {
+            telemetry::failed_in_shutdown(&context.manager.0.context, job, &error);
+            JobResult::HandedBack
         }
-    };
-    let run = telemetry::run_span(&context.manager, &payload, job);
-    let work = async {
-        let Some(function) = context.functions.get(&payload.function) else {
-            let reason = format!(
-                "the worker has no queued function `{0}`; deploy a worker that has it, or add `formerly = \"{0}\"` if \
-                 it was renamed",
-                payload.function
-            );
-            context.report_unsupported(&payload.function, &reason);
-            let result = JobResult::unsupported(FailureReason::UnknownFunction, &reason);
-            return finish(&context, &turn, Some(&run), result).await;
-        };
-        let job_run = JobRun::new(
-            function.path,
-            payload.arguments,
-            context.state.clone(),
-            Arc::clone(&turn) as _,
-        );
-        let running = AssertUnwindSafe((function.run)(job_run.clone())).catch_unwind();
-        let result = match running.await {
-            Ok(()) => JobResult::of(job_run.take_report(), &context, &payload.function, job),
-            Err(panic) => JobResult::again(
-                FailureReason::Panicked,
-                job,
-                panic_message(&*panic).unwrap_or(NO_MESSAGE),
-            ),
-        };
-        let result = match result {
-            // The shutdown may be the cause of an error or a panic.
-            JobResult::Retry { error, .. } if turn.was_shut_down() => {
-                telemetry::failed_in_shutdown(&context.manager.0.context, job, &error);
-                JobResult::HandedBack
-            }
-            result => result,
-        };
-        finish(&context, &turn, Some(&run), result).await;
-    };
-    work.instrument(run.clone()).await;
+        JobResult::Retry { cause, error, .. } if turn.has_permanent_error() => JobResult::Dead { cause, error },
+        result => result,
+    }
 }
 
 /// The maximum retry delay for a job that could not start because of an error, such as an outage.
@@ -164,7 +164,7 @@ impl JobResult {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }
             Some(RunReport::Unreadable(unreadable)) => {
-                context.report_unsupported(function, &unreadable.reason);
+                context.report_unsupported(function, job, &unreadable.reason);
                 Self::unsupported(unreadable.cause, &unreadable.reason)
             }
             Some(RunReport::Returned(result)) => result,
@@ -191,13 +191,5 @@ impl JobResult {
             LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
             error => Self::dead(FailureReason::Refused, &error.to_string()),
         }
-    }
-}
-
-async fn finish(context: &WorkerContext, turn: &Turn, run: Option<&Span>, result: JobResult) {
-    let manager = &context.manager.0.context;
-    match turn.settle(result.clone()).await {
-        Ok(reply) => telemetry::run_settled(run, &turn.job, &result, reply, manager),
-        Err(failure) => telemetry::not_settled(manager, &turn.job, &failure.reason),
     }
 }

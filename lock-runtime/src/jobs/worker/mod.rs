@@ -85,7 +85,8 @@ impl LockManager {
 }
 
 impl Worker {
-    /// Sets the value for all `#[state]` parameters of the type `&T`.
+    /// Sets the value for the methods with `self: &T`, and for all `#[state]` parameters of the type
+    /// `&T`. An `Arc<T>` also serves `&T`, unless the worker has a `T`.
     ///
     /// There is one value for each type: a second one replaces the first.
     ///
@@ -207,6 +208,7 @@ impl Worker {
     /// The worker returns an error only before it runs the first job, and also logs it:
     ///
     /// - [`LockError::InvalidWorker`], if two functions have the same path (`formerly` included),
+    ///   if a queued trait method has the name of an inherent method,
     ///   if a function has two `#[state]` parameters of the same type, or if an option of the
     ///   worker is out of bounds;
     /// - [`LockError::Unsupported`], if the backend has no job queue;
@@ -291,6 +293,7 @@ async fn report_counts(manager: LockManager, min_interval: Duration) {
                 counts.running,
                 counts.unsupported,
                 counts.dead,
+                counts.scheduled,
             ];
             crate::telemetry::metrics::queue(Some((jobs, counts.oldest_due.unwrap_or_default())));
         }

@@ -279,7 +279,9 @@ impl<'a> Poller<'a> {
         // Schedule the next poll after `delay`, but keep `self.next` if that is sooner: `poll_soon`
         // may have asked for an earlier poll while this request was in flight.
         self.next = self.next.min(now + delay.min(self.interval));
-        telemetry::dead_lettered(&reply.dead);
+        for job in &reply.dead {
+            telemetry::dead_lettered(&self.leases.client.context, job);
+        }
         if let Some(dead_letters) = reply.lost_to_eviction {
             telemetry::evicted(dead_letters);
         }

@@ -1,29 +1,44 @@
 //! The spans and events of a worker.
 
-use tracing::{Span, debug, error, info_span, warn};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use tracing::field::Empty;
+use tracing::{Span, debug, error, warn, warn_span};
 use uuid::Uuid;
 
-use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
+use crate::backend::jobs::{DeadJob, JobResult, LeasedJob, SettleReply};
 use crate::context::ManagerContext;
 use crate::context::warnings::Warning;
 use crate::duration::millis;
 use crate::jobs::declare::payload::Payload;
 use crate::key::Key;
-use crate::manager::LockManager;
 use crate::telemetry::redaction::{shown, unless_redacted};
 
-pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob) -> Span {
-    let key = Key::from(job.group.as_str());
-    let span = info_span!(
+/// Logs an event that names its job, because not every log format shows the fields of spans.
+macro_rules! log_job {
+    ($level:ident, $context:expr, $job:expr, $($rest:tt)+) => {
+        $level!(
+            function = Payload::decode(&$job.payload).ok().map(|payload| payload.function),
+            ticket = %$job.id,
+            key = %shown(&Key::from($job.group.as_str()), $context.redact_keys),
+            $($rest)+
+        )
+    };
+}
+
+/// Returns a span that continues the trace of the job's caller. It has the level of the warnings,
+/// so that a filter that shows them also keeps their trace.
+fn job_span(context: &ManagerContext, ticket: Uuid, key: &str, payload: Option<&Payload>) -> Span {
+    let span = warn_span!(
         "job",
-        key = %shown(&key, manager.0.context.redact_keys),
-        function = payload.function,
-        ticket = %job.id,
-        attempt = job.attempts_made + 1,
-        age_ms = millis(job.age),
-        outcome = tracing::field::Empty,
+        key = %shown(&Key::from(key), context.redact_keys),
+        function = payload.map(|payload| payload.function.as_str()),
+        ticket = %ticket,
+        attempt = Empty,
+        age_ms = Empty,
+        outcome = Empty,
     );
-    if let Some(propagation) = &manager.0.context.queue.propagation
+    if let (Some(propagation), Some(payload)) = (&context.queue.propagation, payload)
         && !payload.trace.is_empty()
     {
         propagation.extract(&payload.trace, &span);
@@ -31,10 +46,16 @@ pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob
     span
 }
 
-/// Logs how a run of a job ended, and records the outcome in the run's span, `run`. There is no
-/// span if the job's payload could not be decoded.
+pub(super) fn run_span(context: &ManagerContext, payload: Option<&Payload>, job: &LeasedJob) -> Span {
+    let span = job_span(context, job.id, &job.group, payload);
+    span.record("attempt", job.attempts_made + 1)
+        .record("age_ms", millis(job.age));
+    span
+}
+
+/// Logs how a run of a job ended, and records the outcome in the run's span, `run`.
 pub(super) fn run_settled(
-    run: Option<&Span>,
+    run: &Span,
     job: &LeasedJob,
     result: &JobResult,
     settled: SettleReply,
@@ -49,8 +70,14 @@ pub(super) fn run_settled(
         }
         (SettleReply::NotLeased, JobResult::Retry { .. } | JobResult::Dead { .. }) => {
             if let Some(suppressed) = context.warnings.admit(Warning::JobLeaseExpired) {
-                warn!(%ticket, suppressed, "the job's lease (`job_ttl`) expired while the job was running; another \
-                    worker may run the same job again");
+                log_job!(
+                    warn,
+                    context,
+                    job,
+                    suppressed,
+                    "the job's lease (`job_ttl`) expired while the job was running; another worker may run \
+                     the same job again"
+                );
             }
             "superseded"
         }
@@ -74,60 +101,111 @@ pub(super) fn run_settled(
             },
         ) => {
             if let Some(suppressed) = context.warnings.admit(Warning::JobNotStarted) {
-                warn!(%ticket, delay_ms = millis(*delay), error = shown_error(error), suppressed, "job could not \
-                    start, and will be retried");
+                log_job!(
+                    warn,
+                    context,
+                    job,
+                    delay_ms = millis(*delay),
+                    error = shown_error(error),
+                    suppressed,
+                    "job could not start, and will be retried"
+                );
             }
             "again"
         }
         (_, JobResult::Dead { cause, error }) => {
-            error!(%ticket, cause, error = shown_error(error), "job became a dead letter; see `distributed-lock queue`");
+            log_job!(
+                error,
+                context,
+                job,
+                cause,
+                error = shown_error(error),
+                "job became a dead letter; see `distributed-lock queue`"
+            );
             "dead"
         }
         (SettleReply::Exhausted, JobResult::Retry { cause, error, .. }) => {
-            error!(%ticket, cause, error = shown_error(error), attempts = job.max_attempts, "job became a dead letter; see `distributed-lock queue`");
+            log_job!(
+                error,
+                context,
+                job,
+                cause,
+                error = shown_error(error),
+                attempts = job.max_attempts,
+                "job became a dead letter; see `distributed-lock queue`"
+            );
             "dead"
         }
         (_, JobResult::Retry { delay, error, .. }) => {
             if let Some(suppressed) = context.warnings.admit(Warning::JobFailed) {
-                warn!(%ticket, delay_ms = millis(*delay), error = shown_error(error), suppressed, "job failed and will \
-                    be retried; later jobs with the same key are blocked in the meantime");
+                log_job!(
+                    warn,
+                    context,
+                    job,
+                    delay_ms = millis(*delay),
+                    error = shown_error(error),
+                    suppressed,
+                    "job failed and will be retried; later jobs with the same key are blocked in the meantime"
+                );
             }
             "again"
         }
     };
-    if let Some(run) = run {
-        run.record("outcome", outcome);
-    }
+    run.record("outcome", outcome);
 }
 
 pub(super) fn failed_in_shutdown(context: &ManagerContext, job: &LeasedJob, error: &str) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobFailed) {
         let error = unless_redacted(error, context.redact_keys);
-        warn!(ticket = %job.id, error, suppressed, "a shutdown has interrupted the job; it uses no attempt, and will \
-            run again");
+        log_job!(
+            warn,
+            context,
+            job,
+            error,
+            suppressed,
+            "a shutdown has interrupted the job; it uses no attempt, and will run again"
+        );
     }
 }
 
 pub(super) fn repeated(context: &ManagerContext, job: &LeasedJob) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobLeaseExpired) {
-        warn!(ticket = %job.id, suppressed, "the job runs again, because a worker has stopped without its result");
+        log_job!(
+            warn,
+            context,
+            job,
+            suppressed,
+            "the job runs again, because a worker has stopped without its result"
+        );
     }
 }
 
 pub(super) fn not_settled(context: &ManagerContext, job: &LeasedJob, reason: &str) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobNotSettled) {
-        warn!(ticket = %job.id, reason, suppressed, "could not save the outcome of a job; the job may run again after \
-            `job_ttl` expires");
+        log_job!(
+            warn,
+            context,
+            job,
+            reason,
+            suppressed,
+            "could not save the outcome of a job; the job may run again after `job_ttl` expires"
+        );
     }
 }
 
-/// Logs jobs that the backend itself turned into dead letters, because their worker stopped during
-/// the last attempt or no worker could run them.
-pub(super) fn dead_lettered(tickets: &[Uuid]) {
-    for ticket in tickets {
-        error!(%ticket, "job became a dead letter: either its worker stopped during the last attempt, or no worker \
-            could run the job; see `distributed-lock queue`");
-    }
+/// Logs a job that the backend itself turned into a dead letter.
+pub(super) fn dead_lettered(context: &ManagerContext, job: &DeadJob) {
+    // The application's `TracePropagation` must not end the worker's loop with a panic.
+    let span = || job_span(context, job.id, &job.group, Payload::decode(&job.payload).ok().as_ref());
+    let span = catch_unwind(AssertUnwindSafe(span)).unwrap_or_else(|_| Span::none());
+    let _entered = span.record("outcome", "dead").enter();
+    log_job!(
+        error,
+        context,
+        job,
+        "job became a dead letter: either its worker stopped during the last attempt, or no \
+         worker could run the job; see `distributed-lock queue`"
+    );
 }
 
 pub(super) fn evicted(dead_letters: u64) {
@@ -142,14 +220,16 @@ pub(super) fn state_missing(missing: &str) {
     warn!("{missing}. If no worker can run this function, its jobs become dead letters after an hour");
 }
 
-/// Warns that this worker cannot run a job of `function`. Called once per function.
-pub(super) fn unsupported(function: &str, reason: &str, redact: bool) {
-    let reason = unless_redacted(reason, redact);
-    warn!(
-        function,
+/// Warns that this worker cannot run a job. Called once per function.
+pub(super) fn unsupported(context: &ManagerContext, job: &LeasedJob, reason: &str) {
+    let reason = unless_redacted(reason, context.redact_keys);
+    log_job!(
+        warn,
+        context,
+        job,
         reason,
-        "this worker cannot run some jobs; they become dead letters after an hour unless another worker can \
-            run them"
+        "this worker cannot run some jobs; they become dead letters after an hour unless another \
+         worker can run them"
     );
 }
 

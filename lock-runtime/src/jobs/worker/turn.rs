@@ -1,6 +1,7 @@
 //! [`Turn`]: takes a leased job to the start of its body, for which it needs its lock and a slot.
 
 use std::future::pending;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ pub(super) struct Turn {
     slot: Mutex<Option<Slot>>,
     /// The lease of the job's lock, once the body may start.
     lock: OnceLock<Lease>,
+    /// True if a retry cannot help.
+    has_permanent_error: AtomicBool,
 }
 
 impl Turn {
@@ -53,6 +56,7 @@ impl Turn {
             slots,
             slot: Mutex::new(slot),
             lock: OnceLock::new(),
+            has_permanent_error: AtomicBool::new(false),
         }
     }
 
@@ -139,6 +143,10 @@ impl Turn {
         self.manager.0.context.may_have_stopped_run(lost)
     }
 
+    pub(super) fn has_permanent_error(&self) -> bool {
+        self.has_permanent_error.load(Ordering::Relaxed)
+    }
+
     /// Stores the result. The slot is free as soon as that is on its way, so that the worker's next
     /// poll shares the round trip.
     pub(super) async fn settle(&self, result: JobResult) -> BackendResult<SettleReply> {
@@ -159,6 +167,12 @@ impl Runner for Turn {
 
     fn record_success(&self) {
         self.lease.record_success();
+    }
+
+    fn record_permanent_error(&self) {
+        // A lost lease may be the cause of any error, and is always retried.
+        let is_held = self.lock.get().is_some_and(Lease::is_held);
+        self.has_permanent_error.store(is_held, Ordering::Relaxed);
     }
 }
 

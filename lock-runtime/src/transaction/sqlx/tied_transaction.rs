@@ -16,7 +16,7 @@ use super::sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder,
 use crate::backend::BoxFuture;
 use crate::error::LockError;
 #[cfg(feature = "queue")]
-use crate::jobs::{IntoJob, PreparedJob, Ticket};
+use crate::jobs::{Enqueue, IntoJob, PreparedJob};
 use crate::transaction::tie::Tie;
 
 /// The SQLSTATE codes for a missing schema and a missing function.
@@ -136,7 +136,7 @@ impl TiedTransaction {
 
     /// Enqueues a job that runs if and only if this transaction commits. Pass the future of a
     /// function with `on_conflict = "queue"`, as in `tx.enqueue(send_mail(id)).await?`, or a
-    /// [`PreparedJob`].
+    /// [`PreparedJob`]. To run it later, add [`delay`](Enqueue::delay) or [`at`](Enqueue::at).
     ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
@@ -155,12 +155,21 @@ impl TiedTransaction {
     ///
     /// # Errors
     ///
-    /// A database error, or an error whose source is an error of [`PreparedJob::new`].
+    /// A database error, or one with this source:
+    ///
+    /// - An error of [`PreparedJob::new`].
+    /// - [`LockError::InvalidOption`] if the job is in another namespace than the transaction's
+    ///   lock, unless its function has the option `manager`.
     #[cfg(feature = "queue")]
-    pub async fn enqueue(&mut self, job: impl IntoJob) -> Result<Ticket, Error> {
-        let job = job.into_job().map_err(ours)?;
-        execute(&mut self.transaction, bind(PreparedJob::SQL, job.value())).await?;
-        Ok(job.ticket())
+    pub fn enqueue(&mut self, job: impl IntoJob) -> Enqueue<'_, Error> {
+        let job = job.into_job(&self.tie.lease);
+        Enqueue::new(move |due| async move {
+            let job = job
+                .and_then(|job| job.for_transaction(&self.tie.lease, due))
+                .map_err(ours)?;
+            execute(&mut self.transaction, bind(PreparedJob::SQL, job.value())).await?;
+            Ok(job.ticket())
+        })
     }
 
     /// Commits the transaction.

@@ -39,7 +39,7 @@ impl State {
     key = "order:<order>",
     ttl = "1s",
     on_conflict = "queue",
-    delay = "200ms",
+    retry_delay = "200ms",
     attempts = 1000,
     manager = state
 )]

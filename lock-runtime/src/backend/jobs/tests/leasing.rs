@@ -67,7 +67,7 @@ pub(in crate::backend) async fn lease_expiring_before_start_uses_no_attempt(fixt
         former = job;
         fixture.after(SHORT).await;
     }
-    assert_eq!(fixture.lease(&request(1, SHORT)).await.dead, [id]);
+    assert_eq!(dead_ids(&fixture.lease(&request(1, SHORT)).await), [id]);
     let postponed = JobResult::Postponed {
         delay: LONG,
         error: Some("late".to_owned()),

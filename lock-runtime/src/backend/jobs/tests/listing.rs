@@ -139,6 +139,7 @@ async fn many(fixture: &StoreFixture, state: JobState) -> usize {
     for group in 0..25 {
         let group = &format!("{state:?} {group}");
         match state {
+            JobState::Scheduled => drop(fixture.stored(scheduling::after(group, LONG)).await),
             JobState::Due => drop(fixture.due(group).await),
             JobState::Delayed => drop(fixture.delayed(group).await),
             JobState::Dead => drop(fixture.dead(group).await),
@@ -152,7 +153,8 @@ async fn many(fixture: &StoreFixture, state: JobState) -> usize {
     25
 }
 
-const STATES: [JobState; 5] = [
+const STATES: [JobState; 6] = [
+    JobState::Scheduled,
     JobState::Running,
     JobState::Unsupported,
     JobState::Dead,

@@ -11,6 +11,7 @@ pub(in crate::backend) mod notifications;
 pub(in crate::backend) mod order;
 pub(in crate::backend) mod parking;
 pub(in crate::backend) mod results;
+pub(in crate::backend) mod scheduling;
 pub(in crate::backend) mod unsupported;
 
 use std::any::Any;
@@ -22,8 +23,8 @@ use uuid::Uuid;
 
 use crate::backend::Backend;
 use crate::backend::jobs::{
-    EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest, LeasedJob,
-    LeasedJobs, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply, Settlement,
+    DueTime, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest,
+    LeasedJob, LeasedJobs, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply, Settlement,
 };
 
 /// The timeout of each operation, and of each condition that a test waits for.
@@ -126,7 +127,7 @@ impl StoreFixture {
                 assert!(self.start(&job, SHORT).await);
                 last = job;
             }
-            (!leases.dead.is_empty()).then_some(leases.dead)
+            (!leases.dead.is_empty()).then(|| dead_ids(&leases))
         });
         assert_eq!(given_up.await, [id]);
         last
@@ -217,6 +218,7 @@ pub(in crate::backend) fn call(group: &str) -> NewJob {
         digest: None,
         max_attempts: 5,
         limit: 1_000,
+        due: DueTime::default(),
     }
 }
 
@@ -257,6 +259,10 @@ fn again(delay: Duration) -> JobResult {
 
 fn ids(page: &[JobRecord]) -> Vec<Uuid> {
     page.iter().map(|record| record.id).collect()
+}
+
+fn dead_ids(reply: &LeasedJobs) -> Vec<Uuid> {
+    reply.dead.iter().map(|job| job.id).collect()
 }
 
 fn leased_ids(job: &[LeasedJob]) -> Vec<Uuid> {
@@ -338,6 +344,10 @@ macro_rules! conformance {
                 cancelled_parked_job_does_not_start
                 expiry_costs_parked_job_nothing
                 missed_slots_are_counted_until_another_result;
+            scheduling: scheduled_job_is_in_no_group_but_counts
+                scheduled_jobs_join_group_at_their_time_in_order
+                overdue_job_is_listed_as_due_and_dated_from_its_time
+                time_in_past_means_now;
             administration: waiting_job_is_cancelled
                 running_job_is_not_cancelled
                 cancelling_dead_letter_deletes_it
@@ -362,6 +372,7 @@ macro_rules! conformance {
                 pages_add_up_to_full_list
                 page_past_end_is_empty;
             notifications: enqueue_notifies_workers
+                earliest_scheduled_job_notifies_workers
                 result_notifies_workers
                 cancellation_notifies_workers_of_next_job
                 retry_notifies_workers

@@ -106,3 +106,11 @@ pub(in crate::backend) async fn job_dying_of_expired_leases_notifies_waiters(fix
     fixture.abandon_for_good(id).await;
     expect_message(subscription).await;
 }
+
+pub(in crate::backend) async fn earliest_scheduled_job_notifies_workers(fixture: StoreFixture) {
+    for delay in [2 * LONG, LONG] {
+        let subscription = fixture.subscribe_jobs().await;
+        fixture.stored(scheduling::after("a", delay)).await;
+        expect_message(subscription).await;
+    }
+}

@@ -1,6 +1,7 @@
 //! Jobs that a worker cannot run.
 
 use super::*;
+use crate::backend::jobs::DeadJob;
 use crate::backend::jobs::{Cancellation, UNSUPPORTED_ERROR, UnsupportedJob};
 
 fn position(calls: &[UnsupportedJob]) -> u64 {
@@ -129,7 +130,8 @@ pub(in crate::backend) async fn unsupported_job_expires_only_after_all_workers_c
     assert!(fixture.lease(&old).await.dead.is_empty());
     busy.last_checked = checked;
     assert!(fixture.lease(&busy).await.dead.is_empty(), "it has an hour");
-    assert_eq!(fixture.lease(&old).await.dead, [id]);
+    let JobRecord { group, payload, .. } = fixture.record(id).await;
+    assert_eq!(fixture.lease(&old).await.dead, [DeadJob { id, group, payload }]);
     let record = fixture.record(id).await;
     assert_eq!((record.state, record.attempts_made), (JobState::Dead, 0));
     assert_eq!(record.cause.as_deref(), Some("unknown function"));

@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use super::table::{JobPhase, JobTable};
 use crate::backend::jobs::{
-    FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, SettleReply,
-    UNSUPPORTED_ERROR, UnsupportedJob, retry_delay,
+    DeadJob, FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS,
+    SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, retry_delay,
 };
 use crate::duration::millis;
 
@@ -24,6 +24,7 @@ const WORKER_STOPPED: &str =
 impl JobTable {
     pub(super) fn lease(&mut self, request: &LeaseJobsRequest, now: u64) -> LeasedJobs {
         let mut reply = LeasedJobs::default();
+        self.admit_scheduled(now);
         self.expire_leases(now, &mut reply.dead);
         let mut supported = request.supported.iter().copied();
         for &token in &request.tokens {
@@ -41,7 +42,10 @@ impl JobTable {
         }
         self.check_unsupported(request, &mut reply, now);
         let next = self.heads.first().into_iter().chain(self.running.first());
-        reply.next = next.map(|(at, _)| Duration::from_millis(at.saturating_sub(now))).min();
+        let next = next
+            .map(|(at, _)| at)
+            .chain(self.scheduled.keys().next().map(|(at, _)| at));
+        reply.next = next.map(|at| Duration::from_millis(at.saturating_sub(now))).min();
         reply
     }
 
@@ -72,7 +76,7 @@ impl JobTable {
                 job.error = Some(format!("{UNSUPPORTED_ERROR}{error}"));
                 let cause = job.cause.take().unwrap_or_default();
                 self.dead_letter(id, cause, now);
-                reply.dead.push(id);
+                reply.dead.extend(self.dead_job(id));
             }
         }
         let unchecked = self.unsupported.range(request.last_checked.saturating_add(1)..);
@@ -84,7 +88,7 @@ impl JobTable {
         }
     }
 
-    fn expire_leases(&mut self, now: u64, dead: &mut Vec<Uuid>) {
+    fn expire_leases(&mut self, now: u64, dead: &mut Vec<DeadJob>) {
         while let Some(&(_, id)) = self.running.first().filter(|(until, _)| *until <= now) {
             let Some(job) = self.jobs.get_mut(&id) else {
                 return;
@@ -114,7 +118,7 @@ impl JobTable {
                 }
             }
             if matches!(self.phase(id), Some(JobPhase::Dead { .. })) {
-                dead.push(id);
+                dead.extend(self.dead_job(id));
             }
         }
     }
@@ -131,6 +135,12 @@ impl JobTable {
         self.leases.insert(token, id);
     }
 
+    fn dead_job(&self, id: Uuid) -> Option<DeadJob> {
+        let job = self.jobs.get(&id)?;
+        let (group, payload) = (job.group.clone(), job.payload.clone());
+        Some(DeadJob { id, group, payload })
+    }
+
     fn leased_job(&self, id: Uuid, token: Uuid, now: u64) -> Option<LeasedJob> {
         let job = self.jobs.get(&id)?;
         Some(LeasedJob {
@@ -143,7 +153,7 @@ impl JobTable {
             delay: job.delay,
             missed_slots: job.missed_slots,
             coalesces: job.digest.is_some(),
-            age: Duration::from_millis(now.saturating_sub(job.stored)),
+            age: Duration::from_millis(now.saturating_sub(job.first_due)),
             is_suspect: job.stalls > 0,
         })
     }

@@ -1,6 +1,5 @@
 //! The operations that read jobs: count, list, find.
 
-use std::collections::btree_set::Range;
 use std::time::Duration;
 
 use uuid::Uuid;
@@ -11,14 +10,17 @@ use crate::backend::jobs::{FindReply, JobCounts, JobRecord, JobState};
 impl JobTable {
     pub(super) fn count(&self, now: u64) -> JobCounts {
         let due = self.waiting.range(..=(now, Uuid::max())).count();
+        let overdue = self.scheduled.range(..(now + 1, 0)).count();
         let jobs = [
-            due,
+            due + overdue,
             self.waiting.len() - due,
             self.running.len(),
             self.unsupported.len(),
             self.dead.len(),
+            self.scheduled.len() - overdue,
         ];
         let oldest_due = self.waiting.first().and_then(|(due, _)| now.checked_sub(*due));
+        let oldest_due = oldest_due.max(self.scheduled.keys().next().and_then(|(due, _)| now.checked_sub(*due)));
         JobCounts::new(
             jobs.map(|count| count as u64),
             oldest_due.map(Duration::from_millis),
@@ -29,15 +31,25 @@ impl JobTable {
     pub(super) fn list(&self, state: JobState, offset: u64, limit: u32, now: u64) -> Vec<JobRecord> {
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let in_order = |jobs: Range<'_, (u64, Uuid)>| jobs.skip(offset).take(limit).map(|(_, id)| *id).collect();
-        let ids: Vec<Uuid> = match state {
-            JobState::Due => in_order(self.waiting.range(..=(now, Uuid::max()))),
-            JobState::Delayed => in_order(self.waiting.range((now + 1, Uuid::nil())..)),
-            JobState::Running => in_order(self.running.range(..)),
-            JobState::Unsupported => self.unsupported.values().skip(offset).take(limit).copied().collect(),
-            JobState::Dead => self.dead.values().rev().skip(offset).take(limit).copied().collect(),
+        let ids: &mut dyn Iterator<Item = &Uuid> = match state {
+            JobState::Due => {
+                let overdue = self.scheduled.range(..(now + 1, 0)).map(|(_, id)| id);
+                &mut self
+                    .waiting
+                    .range(..=(now, Uuid::max()))
+                    .map(|(_, id)| id)
+                    .chain(overdue)
+            }
+            JobState::Delayed => &mut self.waiting.range((now + 1, Uuid::nil())..).map(|(_, id)| id),
+            JobState::Running => &mut self.running.iter().map(|(_, id)| id),
+            JobState::Unsupported => &mut self.unsupported.values(),
+            JobState::Dead => &mut self.dead.values().rev(),
+            JobState::Scheduled => &mut self.scheduled.range((now + 1, 0)..).map(|(_, id)| id),
         };
-        ids.into_iter().filter_map(|id| self.record(id, now)).collect()
+        ids.skip(offset)
+            .take(limit)
+            .filter_map(|id| self.record(*id, now))
+            .collect()
     }
 
     pub(super) fn find(&self, id: Uuid, now: u64) -> FindReply {
@@ -51,7 +63,8 @@ impl JobTable {
     fn record(&self, id: Uuid, now: u64) -> Option<JobRecord> {
         let job = self.jobs.get(&id)?;
         let (state, at, worker) = match &job.phase {
-            JobPhase::Waiting { .. } if job.due <= now => (JobState::Due, job.due, None),
+            JobPhase::Scheduled | JobPhase::Waiting { .. } if job.due <= now => (JobState::Due, job.due, None),
+            JobPhase::Scheduled => (JobState::Scheduled, job.due, None),
             JobPhase::Waiting { .. } => (JobState::Delayed, job.due, None),
             JobPhase::Running { until, worker, .. } => (JobState::Running, *until, Some(worker.clone())),
             JobPhase::Unsupported { position } => (JobState::Unsupported, *position / 1_000, None),

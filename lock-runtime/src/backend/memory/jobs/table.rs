@@ -29,6 +29,8 @@ pub(super) struct JobTable {
     /// The waiting jobs that are first in their group, sorted by when they can be leased.
     pub(super) heads: Order,
     pub(super) running: Order,
+    /// The scheduled jobs, by their due time and sequence number.
+    pub(super) scheduled: BTreeMap<(u64, u64), Uuid>,
     /// The jobs that no worker could run so far, by position. A position is a unique timestamp
     /// (Unix microseconds) of when the job became unsupported.
     pub(super) unsupported: BTreeMap<u64, Uuid>,
@@ -58,6 +60,7 @@ pub(super) struct StoredJob {
     pub(super) payload: String,
     pub(super) digest: Option<String>,
     pub(super) stored: u64,
+    pub(super) first_due: u64,
     pub(super) due: u64,
     pub(super) delay: Duration,
     pub(super) max_attempts: u32,
@@ -78,6 +81,7 @@ pub(super) struct StoredJob {
 }
 
 pub(super) enum JobPhase {
+    Scheduled,
     /// `head` is the time from which the job can be leased, or `None` while an earlier job with the
     /// same lock key is unfinished.
     Waiting {
@@ -119,13 +123,18 @@ impl JobTable {
         if alive >= new.limit {
             return EnqueueReply::Full(alive);
         }
+        self.admit_scheduled(now);
+        // `now` is rounded down, and no job may be early.
+        let rounding = new.due.after_ms.min(1);
+        let due = (now + new.due.after_ms + rounding).max(new.due.at_ms);
         let job = StoredJob {
             group: new.group.clone(),
             sequence: 0,
             payload: new.payload.clone(),
             digest: new.digest.clone(),
             stored: now,
-            due: now,
+            first_due: due,
+            due,
             delay: new.delay,
             max_attempts: new.max_attempts,
             attempts_made: 0,
@@ -138,13 +147,36 @@ impl JobTable {
             cause: None,
             error: None,
         };
-        self.append(new.id, job);
+        if due > now {
+            self.schedule(new.id, job);
+        } else {
+            self.append(new.id, job);
+        }
         EnqueueReply::Stored
+    }
+
+    fn schedule(&mut self, id: Uuid, mut job: StoredJob) {
+        self.sequence += 1;
+        (job.sequence, job.phase) = (self.sequence, JobPhase::Scheduled);
+        self.scheduled.insert((job.due, job.sequence), id);
+        self.jobs.insert(id, job);
+        // The workers sleep until the earliest time that they know.
+        self.notifications.jobs_changed |= self.scheduled.values().next() == Some(&id);
+    }
+
+    /// Lets the scheduled jobs that are due join their groups.
+    pub(super) fn admit_scheduled(&mut self, now: u64) {
+        while let Some(first) = self.scheduled.first_entry().filter(|first| first.key().0 <= now) {
+            let id = first.remove();
+            if let Some(job) = self.jobs.remove(&id) {
+                self.append(id, job);
+            }
+        }
     }
 
     fn append(&mut self, id: Uuid, mut job: StoredJob) {
         self.sequence += 1;
-        job.sequence = self.sequence;
+        (job.sequence, job.phase) = (self.sequence, JobPhase::Waiting { head: None });
         let group = self.groups.entry(job.group.clone()).or_default();
         group.insert(job.sequence, id);
         let is_first = group.len() == 1;
@@ -178,6 +210,7 @@ impl JobTable {
             return;
         };
         match job.phase {
+            JobPhase::Scheduled => drop(self.scheduled.remove(&(job.due, job.sequence))),
             JobPhase::Waiting { head } => {
                 self.waiting.remove(&(job.due, id));
                 if let Some(from) = head {
@@ -214,7 +247,7 @@ impl JobTable {
 
     pub(super) fn remove(&mut self, id: Uuid, end: FindReply, now: u64) {
         self.leave_phase(id);
-        if !matches!(self.phase(id), Some(JobPhase::Dead { .. })) {
+        if !matches!(self.phase(id), Some(JobPhase::Scheduled | JobPhase::Dead { .. })) {
             self.leave_group(id, now);
         }
         self.jobs.remove(&id);
@@ -244,7 +277,7 @@ impl JobTable {
             None if self.ended.get(&id) == Some(&FindReply::Cancelled) => Cancellation::Cancelled,
             None => Cancellation::NotFound,
             Some(JobPhase::Running { .. }) => Cancellation::Running,
-            Some(JobPhase::Waiting { .. } | JobPhase::Unsupported { .. } | JobPhase::Dead { .. }) => {
+            Some(_) => {
                 self.remove(id, FindReply::Cancelled, now);
                 Cancellation::Cancelled
             }
@@ -267,7 +300,6 @@ impl JobTable {
             expired: None,
             missed_slots: 0,
             parked: None,
-            phase: JobPhase::Waiting { head: None },
             cause: None,
             error: None,
             ..job

@@ -22,21 +22,31 @@ CREATE OR REPLACE PROCEDURE distributed_lock.enqueue(prepared_job text) LANGUAGE
 DECLARE
   request jsonb := prepared_job;
   clock timestamptz := clock_timestamp();
+  due timestamptz := greatest(clock + distributed_lock.from_ms((request->'after_ms')::bigint),
+    timestamptz 'epoch' + distributed_lock.from_ms((request->'at_ms')::bigint));
 BEGIN
-  INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, stored_at,
-    state_at, due_at, delay_ms, attempts, digest)
+  IF due > clock + interval '101 years' THEN
+    RAISE 'a job can be due in at most 100 years; check the unit of its time'
+    USING ERRCODE = 'invalid_parameter_value';
+  END IF;
+  INSERT INTO distributed_lock.job (id, namespace, key, state, job_group, position, payload,
+    stored_at, state_at, first_due_at, due_at, delay_ms, attempts, digest)
   VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
-    distributed_lock.group_name(request->>'namespace',
-      concat(request->>'namespace', request->>'key')),
-    distributed_lock.next_position(), request->>'payload', clock, clock, clock,
+    CASE WHEN due > clock THEN 'scheduled' ELSE 'waiting' END,
+    CASE WHEN due = clock THEN distributed_lock.group_name(request->>'namespace',
+      concat(request->>'namespace', request->>'key')) END,
+    distributed_lock.next_position(), request->>'payload', clock, due, due, due,
     (request->'delay_ms')::bigint, (request->'attempts')::bigint, request->>'digest');
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.add_to_count(queue text, change integer)
+CREATE OR REPLACE FUNCTION distributed_lock.add_to_count(queue text, state text, change integer)
 RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  of_scheduled integer := CASE state WHEN 'scheduled' THEN change ELSE 0 END;
 BEGIN
-  INSERT INTO namespace VALUES (queue, change)
-  ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
+  INSERT INTO namespace VALUES (queue, change - of_scheduled, of_scheduled)
+  ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + excluded.jobs,
+    scheduled = namespace.scheduled + excluded.scheduled;
 END $$;
 
 -- Makes the group's oldest job the next to run (`is_first`). Returns false if the group is empty or
@@ -57,10 +67,20 @@ CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, clock timestamptz
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   admitted record;
+  must_notify boolean;
 BEGIN
-  UPDATE job SET is_new = false WHERE id = job_id RETURNING namespace, job_group INTO admitted;
-  PERFORM add_to_count(admitted.namespace, 1);
-  IF promote(admitted.job_group, clock) THEN
+  UPDATE job SET is_new = false WHERE id = job_id
+  RETURNING namespace, job_group, state INTO admitted;
+  PERFORM add_to_count(admitted.namespace, admitted.state, 1);
+  IF admitted.state = 'scheduled' THEN
+    -- The workers sleep until the earliest time that they know.
+    must_notify := (SELECT id = job_id OR is_new FROM job
+      WHERE namespace = admitted.namespace AND state = 'scheduled'
+      ORDER BY state_at, position LIMIT 1);
+  ELSE
+    must_notify := promote(admitted.job_group, clock);
+  END IF;
+  IF must_notify THEN
     PERFORM notify('jobs ' || admitted.namespace);
   END IF;
 END $$;
@@ -94,7 +114,7 @@ BEGIN
     PERFORM set_value('job end ' || j.namespace, j.id::text, outcome, '10 minutes');
   END IF;
   IF j.state <> 'dead' AND NOT j.is_new THEN
-    PERFORM add_to_count(j.namespace, -1);
+    PERFORM add_to_count(j.namespace, j.state, -1);
   END IF;
   PERFORM notify('job ' || j.id);
   RETURN promote(j.job_group, clock_timestamp());
@@ -108,14 +128,33 @@ BEGIN
     error = j.error WHERE id = j.id;
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.retry(job_id uuid, clock timestamptz)
+-- Adds a dead or scheduled job to the end of its group.
+CREATE OR REPLACE FUNCTION distributed_lock.append(job_id uuid, due timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  UPDATE job SET state = 'waiting', state_at = clock, due_at = clock,
+  UPDATE job SET state = 'waiting', state_at = due, due_at = due,
     job_group = group_name(namespace, namespace || key),
     position = next_position(), tried = 0, stalls = 0, cause = NULL, error = NULL
   WHERE id = job_id;
-  PERFORM admit(job_id, clock);
+  PERFORM admit(job_id, due);
+END $$;
+
+-- Lets the scheduled jobs that are due join their groups: at most 100, because other requests wait.
+CREATE OR REPLACE FUNCTION distributed_lock.admit_scheduled(queue text, clock timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  j record;
+BEGIN
+  FOR j IN
+    SELECT id, is_new, due_at FROM job WHERE namespace = queue AND state = 'scheduled'
+      AND state_at <= clock AND is_free(tableoid, ctid, xmax)
+    ORDER BY state_at, position LIMIT 100
+  LOOP
+    IF NOT j.is_new THEN
+      PERFORM add_to_count(queue, 'scheduled', -1);
+    END IF;
+    PERFORM append(j.id, j.due_at);
+  END LOOP;
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.describe_job(j distributed_lock.job, clock timestamptz)
@@ -123,11 +162,11 @@ RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   RETURN jsonb_build_object('id', j.id, 'key', j.key, 'payload', j.payload, 'tried', j.tried,
     'attempts', j.attempts, 'stalls', j.stalls,
-    'state', CASE WHEN j.state <> 'waiting' THEN j.state WHEN j.due_at <= clock THEN 'due'
-      ELSE 'delayed' END,
+    'state', CASE WHEN j.state IN ('scheduled', 'waiting') AND j.due_at <= clock THEN 'due'
+      WHEN j.state = 'waiting' THEN 'delayed' ELSE j.state END,
     'state_us', epoch_us(j.state_at), 'stored_us', epoch_us(j.stored_at), 'delay_ms', j.delay_ms,
     'token', j.token, 'missed_slots', j.missed_slots, 'coalesces', j.digest IS NOT NULL,
-    'age_ms', to_ms(clock - j.stored_at),
+    'age_ms', to_ms(clock - j.first_due_at),
     'worker', CASE j.state WHEN 'running' THEN j.worker END, 'cause', j.cause, 'error', j.error);
 END $$;
 
@@ -141,14 +180,14 @@ BEGIN
 END $$;
 
 -- Ends expired job leases. Marks a job as dead if it has no attempts left, or has been unsupported
--- for too long. Returns the ids of the dead jobs.
+-- for too long. Returns the dead jobs.
 CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(
   request jsonb, queue text, clock timestamptz)
-RETURNS uuid[] LANGUAGE plpgsql AS $$
+RETURNS jsonb[] LANGUAGE plpgsql AS $$
 DECLARE
   j distributed_lock.job;
   dying distributed_lock.job[] := '{}';
-  dead uuid[] := '{}';
+  dead jsonb[] := '{}';
   checked bigint;
   uses_attempt boolean;
 BEGIN
@@ -197,7 +236,7 @@ BEGIN
     END LOOP;
   END IF;
   FOREACH j IN ARRAY dying LOOP
-    dead := dead || j.id;
+    dead := dead || describe_job(j, clock);
     IF end_job(j, 'dead') THEN
       PERFORM notify('jobs ' || queue);
     END IF;
@@ -208,7 +247,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.lease_jobs(request jsonb, queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
-  dead uuid[] := expire_jobs(request, queue, clock);
+  dead jsonb[] := expire_jobs(request, queue, clock);
   bytes_left bigint := request->'max_bytes';
   j distributed_lock.job;
   new_token uuid;
@@ -219,9 +258,10 @@ DECLARE
   tokens uuid[] := ARRAY(SELECT jsonb_array_elements_text(request->'tokens'));
   ready uuid[];
 BEGIN
+  PERFORM admit_scheduled(queue, clock);
   FOR chosen IN
     SELECT id FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
-    ORDER BY position LIMIT 100
+    ORDER BY first_due_at LIMIT 100
   LOOP
     PERFORM admit(chosen, clock);
   END LOOP;
@@ -260,7 +300,9 @@ BEGIN
   RETURN jsonb_build_object('leased', leased, 'dead', dead, 'unsupported', unsupported,
     'next_ms', to_ms(least(
       (SELECT clock FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
-        ORDER BY position LIMIT 1),
+        ORDER BY first_due_at LIMIT 1),
+      (SELECT state_at FROM job WHERE namespace = queue AND state = 'scheduled'
+        AND is_free(tableoid, ctid, xmax) ORDER BY state_at LIMIT 1),
       (SELECT ready_at FROM job WHERE namespace = queue AND ready_at IS NOT NULL
         AND is_free(tableoid, ctid, xmax) ORDER BY ready_at LIMIT 1),
       (SELECT state_at FROM job WHERE namespace = queue AND state = 'running'
@@ -352,11 +394,15 @@ DECLARE
     count_state(queue, 'waiting', CASE WHEN due < backlog THEN backlog END, after => clock);
   running bigint := count_state(queue, 'running');
   unsupported bigint := count_state(queue, 'unsupported');
+  overdue bigint := count_state(queue, 'scheduled', until => clock);
+  all_scheduled bigint := coalesce((SELECT scheduled FROM namespace WHERE name = queue), 0)
+    + (SELECT count(*) FILTER (WHERE state = 'scheduled') FROM job
+      WHERE namespace = queue AND is_new);
   waiting bigint;
 BEGIN
   IF due = backlog OR delayed = backlog THEN
     waiting := (SELECT jobs FROM namespace WHERE name = queue)
-      + (SELECT count(*) FROM job WHERE namespace = queue AND is_new)
+      + (SELECT count(*) FROM job WHERE namespace = queue AND is_new AND state <> 'scheduled')
       - running - unsupported;
     IF due = backlog THEN
       due := greatest(due, waiting - delayed);
@@ -364,10 +410,13 @@ BEGIN
       delayed := greatest(delayed, waiting - due);
     END IF;
   END IF;
-  RETURN jsonb_build_array(ARRAY[due, delayed, running, unsupported, count_state(queue, 'dead')],
-    to_ms(clock - (
-      SELECT state_at FROM job WHERE namespace = queue AND state = 'waiting' AND state_at <= clock
-      ORDER BY state_at LIMIT 1)), epoch_us(clock) / 1000);
+  RETURN jsonb_build_array(
+    ARRAY[due + overdue, delayed, running, unsupported, count_state(queue, 'dead'),
+      all_scheduled - overdue],
+    to_ms(clock - (SELECT min(oldest.state_at) FROM unnest(ARRAY['waiting', 'scheduled']) wanted,
+      LATERAL (SELECT state_at FROM job WHERE namespace = queue AND state = wanted
+        AND state_at <= clock ORDER BY state_at LIMIT 1) oldest)),
+    epoch_us(clock) / 1000);
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.list_jobs(request jsonb, queue text, clock timestamptz)
@@ -384,9 +433,12 @@ BEGIN
     UNION ALL
     (SELECT * FROM job WHERE wanted <> 'dead' AND namespace = queue
       AND state = CASE WHEN wanted IN ('due', 'delayed') THEN 'waiting' ELSE wanted END
-      AND state_at > CASE wanted WHEN 'delayed' THEN clock ELSE '-infinity' END
+      AND state_at > CASE WHEN wanted IN ('delayed', 'scheduled') THEN clock ELSE '-infinity' END
       AND state_at <= CASE wanted WHEN 'due' THEN clock ELSE 'infinity' END
       ORDER BY state_at, position)
+    UNION ALL
+    (SELECT * FROM job WHERE wanted = 'due' AND namespace = queue AND state = 'scheduled'
+      AND state_at <= clock ORDER BY state_at, position)
     OFFSET (request->'offset')::bigint LIMIT (request->'limit')::bigint
   LOOP
     page := page || describe_job(j, clock);
@@ -434,13 +486,14 @@ BEGIN
     IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
       -- An earlier request enqueued this job, but the standby may not have it yet. Make a no-op
       -- write, because a commit waits for the standby only if the transaction has written.
-      PERFORM add_to_count(queue, 0);
+      PERFORM add_to_count(queue, 'waiting', 0);
       RETURN to_jsonb(nullif(j.id, (request->>'id')::uuid));
     END IF;
-    total := coalesce((SELECT jobs FROM namespace WHERE name = queue), 0);
+    total := coalesce((SELECT jobs + scheduled FROM namespace WHERE name = queue), 0);
     IF total >= (request->'limit')::numeric THEN
       RETURN to_jsonb(total);
     END IF;
+    PERFORM admit_scheduled(queue, clock);
     CALL enqueue(request::text);
     PERFORM admit((request->>'id')::uuid, clock);
   WHEN 'has_unfinished' THEN
@@ -499,7 +552,7 @@ BEGIN
     -- Remember the request's id, so that a resent request does not retry a job that has died again
     -- in the meantime.
     IF j.state = 'dead' AND get_value('job retry', request->>'request') IS NULL THEN
-      PERFORM retry(j.id, clock), set_value('job retry', request->>'request', '', '1 minute');
+      PERFORM append(j.id, clock), set_value('job retry', request->>'request', '', '1 minute');
     END IF;
     RETURN to_jsonb(get_value('job retry', request->>'request') IS NOT NULL);
   WHEN 'sweep_dead' THEN
@@ -509,7 +562,7 @@ BEGIN
     LOOP
       EXIT WHEN epoch_us(j.state_at) / 1000 > (request->'until_ms')::numeric;
       IF (request->'must_retry')::boolean THEN
-        PERFORM retry(j.id, clock);
+        PERFORM append(j.id, clock);
       ELSE
         PERFORM end_job(j, 'cancelled');
       END IF;

@@ -21,10 +21,10 @@ BEGIN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;
 
-    -- `jobs` is the namespace's number of jobs, kept here to avoid a count(*). It excludes dead
+    -- The namespace's numbers of scheduled and other jobs, to avoid a count(*). They exclude dead
     -- jobs, and jobs that no worker has seen yet (`job.is_new`).
     CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY,
-      jobs bigint NOT NULL DEFAULT 0);
+      jobs bigint NOT NULL DEFAULT 0, scheduled bigint NOT NULL DEFAULT 0);
 
     -- One row per lock holder. The lock stays held while the row exists, and a tied transaction
     -- prevents the row's deletion. The column `until` has no index, so that a renewal writes only
@@ -92,8 +92,8 @@ BEGIN
       id uuid PRIMARY KEY,
       namespace text COLLATE "C" NOT NULL,
       key text NOT NULL,
-      -- The jobs that need the same lock form a group, and run in `position` order. A dead job has
-      -- no group (NULL).
+      -- The jobs that need the same lock form a group, and run in `position` order. A scheduled or
+      -- dead job has no group (NULL).
       job_group text COLLATE "C",
       position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
@@ -103,10 +103,11 @@ BEGIN
       -- With `coalesce`, a hash of the function and its arguments, until the job first starts.
       digest text,
       state text NOT NULL DEFAULT 'waiting',
-      -- The meaning depends on `state`: when a waiting job is due, when a running job's lease
-      -- expires, or when the job became unsupported or dead.
+      -- The meaning depends on `state`: when a scheduled or waiting job is due, when a running
+      -- job's lease expires, or when the job became unsupported or dead.
       state_at timestamptz NOT NULL,
       stored_at timestamptz NOT NULL,
+      first_due_at timestamptz NOT NULL,
       due_at timestamptz NOT NULL,
       -- When a worker may lease the job. NULL unless the job is waiting and first in its group.
       ready_at timestamptz,
@@ -126,7 +127,7 @@ BEGIN
     CREATE INDEX ON distributed_lock.job (job_group, is_first DESC, position);
     CREATE INDEX ON distributed_lock.job (namespace, state, state_at, position);
     CREATE INDEX ON distributed_lock.job (namespace, ready_at, position) WHERE ready_at IS NOT NULL;
-    CREATE INDEX ON distributed_lock.job (namespace, position) WHERE is_new;
+    CREATE INDEX ON distributed_lock.job (namespace, first_due_at) WHERE is_new;
     CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
   END IF;
 

@@ -1,12 +1,14 @@
--- Counts jobs. Returns {due, delayed, running, unsupported, dead, age, now}. `age` is how many ms
--- the oldest due job has been due, or -1 if no job is due.
-local due = redis.call('ZCOUNT', PENDING, '-inf', now)
-local oldest = -1
-if due > 0 then
-  oldest = now - tonumber(redis.call('ZRANGE', PENDING, 0, 0, 'WITHSCORES')[2])
+-- Counts jobs. Returns {due, delayed, running, unsupported, dead, scheduled, age, now}. `age` is
+-- how many ms the oldest due job has been due, or -1 if no job is due.
+local due, later, oldest = 0, {}, -1
+for _, key in ipairs({PENDING, SCHEDULED}) do
+  local count = redis.call('ZCOUNT', key, '-inf', now)
+  due, later[key] = due + count, redis.call('ZCARD', key) - count
+  if count > 0 then
+    oldest = math.max(oldest, now - tonumber(redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]))
+  end
 end
 return {
-  due, redis.call('ZCARD', PENDING) - due, redis.call('ZCARD', RUNNING),
-  redis.call('ZCARD', UNSUPPORTED),
-  redis.call('ZCARD', DEAD), oldest, now,
+  due, later[PENDING], redis.call('ZCARD', RUNNING), redis.call('ZCARD', UNSUPPORTED),
+  redis.call('ZCARD', DEAD), later[SCHEDULED], oldest, now,
 }

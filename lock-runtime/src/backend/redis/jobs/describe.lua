@@ -3,7 +3,7 @@
 -- depending on `state`.
 local function describe(id, text)
   local record = cjson.decode(text)
-  local state, at = 'delayed', record.due
+  local state, at = record.scheduled and 'scheduled' or 'delayed', record.due
   if record.token then
     state, at = 'running', tonumber(redis.call('ZSCORE', RUNNING, id))
   elseif record.cause then

@@ -1,7 +1,7 @@
--- Enqueues a job. ARGV: id, group, payload, delay, maximum attempts, queue size limit, digest
--- (optional). Returns {1}, or {2, id} if the call is coalesced with that job, or
--- {0, number of jobs} if the queue is full.
-local id, group, digest = ARGV[1], ARGV[2], ARGV[7]
+-- Enqueues a job. ARGV: id, group, payload, retry delay, maximum attempts, queue size limit, the
+-- two fields of `DueTime`, digest (optional). Returns {1}, or {2, id} if the call is coalesced with
+-- that job, or {0, number of jobs} if the queue is full.
+local id, group, digest = ARGV[1], ARGV[2], ARGV[9]
 if redis.call('HGET', JOBS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
 end
@@ -11,6 +11,7 @@ if last and read(last).digest == digest then
 end
 local count =
   redis.call('ZCARD', PENDING) + redis.call('ZCARD', RUNNING) + redis.call('ZCARD', UNSUPPORTED)
+  + redis.call('ZCARD', SCHEDULED)
 if count >= tonumber(ARGV[6]) then
   return {0, count}
 end
@@ -24,18 +25,28 @@ local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM
 if denied then
   return denied
 end
+local after, at = tonumber(ARGV[7]), tonumber(ARGV[8])
 local record = {
   group = group,
   stored = now,
   digest = digest,
-  due = now,
+  due = math.max(after > 0 and math.ceil(now_exactly) + after or now, at),
   delay = tonumber(ARGV[4]),
   attempts = tonumber(ARGV[5]),
   tried = 0,
 }
-local is_first = append(id, record)
-wait(id, record, is_first)
-if is_first then
+local must_notify = admit_scheduled()
+if record.due > now then
+  record.first_due, record.scheduled = record.due, string.format('%s%06d', clock[1], clock[2])
+  write(id, record)
+  local member = scheduled_member(id, record)
+  redis.call('ZADD', SCHEDULED, record.due, member)
+  -- The workers sleep until the earliest time that they know.
+  must_notify = must_notify or redis.call('ZRANGE', SCHEDULED, 0, 0)[1] == member
+else
+  must_notify = append(id, record) or must_notify
+end
+if must_notify then
   notify()
 end
 return {1}

@@ -16,6 +16,7 @@
 -- repair (repair.lua), a fifth value counts the lost jobs. The lists contain:
 --   leased       {id, token, group, payload, tried, attempts, delay, age, stalls, missed slots,
 --                1 if it has a digest}
+--   dead         {id, group, payload}
 --   unsupported  {id, position, payload}
 local lease, max_delay, worker = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3]
 local min_attempts = tonumber(ARGV[4])
@@ -31,9 +32,14 @@ if refusal then
   return refusal
 end
 
--- End at most 32 expired job leases per call, because the script blocks the server.
+local must_notify = admit_scheduled()
+
 local dead = {}
-local must_notify = false
+local function report_dead(id, record)
+  dead[#dead + 1] = {id, record.group, redis.call('HGET', PAYLOADS, id) or ''}
+end
+
+-- End at most 32 expired job leases per call, because the script blocks the server.
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0, 32)) do
   local record = read(id)
   record.error =
@@ -53,7 +59,7 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0
     or (record.stalls or 0) >= max_stalls
   then
     must_notify = dead_letter(id, record, 'exhausted', record.error, 'ended') or must_notify
-    dead[#dead + 1] = id
+    report_dead(id, record)
   else
     end_lease(id, record, uses_attempt and 'expired' or 'ended')
     wait(id, record, true)
@@ -68,8 +74,8 @@ local function add_leased(id, record)
   bytes = bytes + #payload
   leased[#leased + 1] = {
     id, record.token, record.group, payload, record.tried, record.attempts, record.delay,
-    math.max(0, now - record.stored), record.stalls or 0, record.missed_slots or 0,
-    record.digest and 1 or 0,
+    math.max(0, now - (record.first_due or record.stored)), record.stalls or 0,
+    record.missed_slots or 0, record.digest and 1 or 0,
   }
 end
 
@@ -133,7 +139,7 @@ if oldest then
       local record = read(id)
       must_notify = dead_letter(id, record, record.unsupported, error_prefix .. record.error)
         or must_notify
-      dead[#dead + 1] = id
+      report_dead(id, record)
     end
   end
   local unchecked = redis.call(
@@ -150,7 +156,7 @@ if oldest then
 end
 
 local next_in = -1
-for _, key in ipairs({HEADS, RUNNING}) do
+for _, key in ipairs({HEADS, RUNNING, SCHEDULED}) do
   local earliest = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]
   if earliest then
     local ms = math.max(0, tonumber(earliest) - now)

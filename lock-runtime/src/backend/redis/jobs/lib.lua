@@ -9,6 +9,8 @@
 --   - previous: id of the preceding job in the group, if any
 --   - digest: with `coalesce`, a hash of the call, until the job first starts
 --   - stalls: number of leases that expired without using an attempt
+--   - first_due: the time for which the job was scheduled, if any
+--   - if scheduled: scheduled, the time of its enqueueing in microseconds, as text
 --   - if running: token, worker, lease (ms), started
 --   - if parked: parked, with the token, worker and lease. The job is indexed as a waiting job.
 --   - if dead: cause, died (time)
@@ -28,6 +30,8 @@
 -- - `unsupported` (zset): id -> position, a unique time in microseconds at which the job became
 --   unsupported
 -- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
+-- - `scheduled` (zset): `record.scheduled` .. ' ' .. id -> due time. The prefix orders the jobs
+--   that have the same time.
 --
 -- The prelude removes the first two arguments, so each script numbers its own from 1:
 -- - the workers' channel. With ':' .. id appended, it announces the end of that job.
@@ -38,7 +42,7 @@
 -- fail, in which case the script returns that error.
 local JOBS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
-local UNSUPPORTED, WORKERS = KEYS[11], KEYS[12]
+local UNSUPPORTED, WORKERS, SCHEDULED = KEYS[11], KEYS[12], KEYS[13]
 local CHANNEL = table.remove(ARGV, 1)
 local ENDED_MEMORY = tonumber(table.remove(ARGV, 1))
 -- How long to remember a request's outcome, in ms, so that a retry gets the same reply.
@@ -80,17 +84,6 @@ end
 
 local function notify_end(id)
   redis.pcall('PUBLISH', CHANNEL .. ':' .. id, '')
-end
-
--- Adds a job to the end of its group. Returns true if the group was empty.
-local function append(id, record)
-  local last = redis.call('HGET', GROUPS, record.group)
-  redis.call('HSET', GROUPS, record.group, id)
-  record.previous = last or nil
-  if last then
-    redis.call('HSET', NEXTS, last, id)
-  end
-  return not last
 end
 
 -- Removes a job from its group. Returns the id of the job that followed it, if any.
@@ -144,6 +137,41 @@ local function wait(id, record, is_first)
   end
 end
 
+-- Adds a job to the end of its group. Returns true if the group was empty.
+local function append(id, record)
+  local last = redis.call('HGET', GROUPS, record.group)
+  redis.call('HSET', GROUPS, record.group, id)
+  record.previous = last or nil
+  if last then
+    redis.call('HSET', NEXTS, last, id)
+  end
+  wait(id, record, not last)
+  return not last
+end
+
+local function scheduled_member(id, record)
+  return record.scheduled .. ' ' .. id
+end
+
+-- Returns the job id in a member of any sorted set.
+local function id_of(member)
+  return string.sub(member, (string.find(member, ' ', 1, true) or 0) + 1)
+end
+
+-- Lets the scheduled jobs that are due join their groups: at most 100, because the script blocks
+-- the server. Returns true if one of them can be leased now.
+local function admit_scheduled()
+  local has_due = false
+  for _, member in ipairs(redis.call('ZRANGEBYSCORE', SCHEDULED, '-inf', now, 'LIMIT', 0, 100)) do
+    local id = id_of(member)
+    local record = read(id)
+    redis.call('ZREM', SCHEDULED, member)
+    record.scheduled = nil
+    has_due = append(id, record) or has_due
+  end
+  return has_due
+end
+
 -- Ends a job lease. For a minute, `LEASES` remembers how it ended, as in '=done'. If the worker
 -- resends a request with this token, it therefore gets the same reply, and cannot lease a second
 -- job.
@@ -185,6 +213,11 @@ end
 local function leave(id, record, how)
   if record.cause then
     redis.call('ZREM', DEAD, id)
+    return false
+  end
+  if record.scheduled then
+    redis.call('ZREM', SCHEDULED, scheduled_member(id, record))
+    record.scheduled = nil
     return false
   end
   local was_first = redis.call('ZREM', HEADS, id) == 1 or redis.call('ZREM', UNSUPPORTED, id) == 1
@@ -237,8 +270,6 @@ local function retry(id, record)
   leave(id, record)
   record.cause, record.error, record.stalls, record.died = nil, nil, nil, nil
   record.due, record.tried = now, 0
-  local is_first = append(id, record)
-  wait(id, record, is_first)
-  return is_first
+  return append(id, record)
 end
 

@@ -1,31 +1,38 @@
 -- Lists jobs. ARGV: state, offset, limit. Returns the result of `describe` for each
 -- job. Selects by rank, so a large offset is not slow.
 local state, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
-local key, from, to = PENDING, offset, offset + limit - 1
-local is_backwards = false
+local found = {}
+-- Adds those jobs from the rank `first` up to the rank `stop` that belong to the page.
+local function add_range(key, first, stop)
+  local from, to = first + offset, math.min(stop, first + offset + limit - #found) - 1
+  offset = math.max(0, offset - (stop - first))
+  -- ZRANGE would treat a negative `to` as counted from the end.
+  for _, member in ipairs(from <= to and redis.call('ZRANGE', key, from, to) or {}) do
+    found[#found + 1] = id_of(member)
+  end
+end
+local function count_due(key)
+  return redis.call('ZCOUNT', key, '-inf', now)
+end
+
 if state == 'due' then
-  to = math.min(to, redis.call('ZCOUNT', PENDING, '-inf', now) - 1)
-elseif state == 'delayed' then
-  local due = redis.call('ZCOUNT', PENDING, '-inf', now)
-  from, to = from + due, to + due
-elseif state == 'running' then
-  key = RUNNING
-elseif state == 'unsupported' then
-  key = UNSUPPORTED
+  add_range(PENDING, 0, count_due(PENDING))
+  add_range(SCHEDULED, 0, count_due(SCHEDULED))
+elseif state == 'delayed' or state == 'scheduled' then
+  local key = state == 'delayed' and PENDING or SCHEDULED
+  add_range(key, count_due(key), redis.call('ZCARD', key))
+elseif state == 'dead' then
+  -- Dead letters are listed from the end.
+  local stop = redis.call('ZCARD', DEAD) - offset
+  offset = 0
+  add_range(DEAD, math.max(0, stop - limit), stop)
 else
-  key, is_backwards = DEAD, true
-  local count = redis.call('ZCARD', DEAD)
-  from, to = math.max(0, count - 1 - to), count - 1 - from
+  local key = state == 'running' and RUNNING or UNSUPPORTED
+  add_range(key, 0, redis.call('ZCARD', key))
 end
-local page = {}
--- Return early for an empty range: ZRANGE would treat a negative `to` as counted from the end.
-if to < from then
-  return page
-end
-local found = redis.call('ZRANGE', key, from, to)
-local bytes = 0
+local page, bytes = {}, 0
 for i = 1, #found do
-  local id = found[is_backwards and #found + 1 - i or i]
+  local id = found[state == 'dead' and #found + 1 - i or i]
   page[i] = describe(id, redis.call('HGET', JOBS, id))
   bytes = bytes + #page[i][5]
   if bytes >= MAX_REPLY_BYTES then

@@ -36,7 +36,7 @@ use crate::background::runtime::RuntimeRef;
 use crate::key::RESERVED_PREFIX;
 
 /// The names of the scripts' `KEYS`, in the order in which `lib.lua` reads them.
-const KEYS: [&str; 12] = [
+const KEYS: [&str; 13] = [
     "jobs",
     "payloads",
     "groups",
@@ -49,6 +49,7 @@ const KEYS: [&str; 12] = [
     "ended",
     "unsupported",
     "workers",
+    "scheduled",
 ];
 /// Caps the numbers that are passed to scripts, because Lua cannot represent larger integers
 /// exactly.
@@ -140,7 +141,7 @@ impl JobBackend for RedisJobBackend {
         let fields = (job.id.to_string(), &job.group, &job.payload);
         let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
         let script = self.call(&ENQUEUE).arg(fields).arg(limits);
-        let script = script.args(job.digest.iter());
+        let script = script.arg((job.due.after_ms, job.due.at_ms)).args(job.digest.iter());
         Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
     }
 

@@ -26,14 +26,16 @@ local function is_damaged()
     size('HLEN', JOBS), size('HLEN', PAYLOADS), size('HLEN', GROUPS), size('HLEN', NEXTS)
   local pending, heads, running =
     size('ZCARD', PENDING), size('ZCARD', HEADS), size('ZCARD', RUNNING)
-  local unsupported, dead = size('ZCARD', UNSUPPORTED), size('ZCARD', DEAD)
+  local unsupported, dead, scheduled =
+    size('ZCARD', UNSUPPORTED), size('ZCARD', DEAD), size('ZCARD', SCHEDULED)
   if not (jobs and payloads and groups and nexts and pending and heads and running and unsupported
-    and dead)
+    and dead and scheduled)
   then
     return false
   end
   local unfinished = pending + running + unsupported
-  return jobs ~= payloads or jobs ~= unfinished + dead or groups ~= heads + running + unsupported
+  return jobs ~= payloads or jobs ~= unfinished + dead + scheduled
+    or groups ~= heads + running + unsupported
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
 end
 
@@ -71,8 +73,8 @@ local function phases(progress)
     end
     return record
   end
-  local function bury(id)
-    record_of(id)
+  local function bury(member)
+    record_of(id_of(member))
   end
 
   local function bury_neighbours(id, after)
@@ -116,6 +118,10 @@ local function phases(progress)
       redis.call('ZADD', DEAD, 'NX', record.died or now_exactly, id)
       return
     end
+    if record.scheduled then
+      redis.call('ZADD', SCHEDULED, record.due, scheduled_member(id, record))
+      return
+    end
     local before = record.previous and read(record.previous)
     if not before or before.cause then
       record.previous = nil
@@ -133,7 +139,7 @@ local function phases(progress)
 
   local function index_last(id)
     local record = not redis.call('HGET', NEXTS, id) and read(id)
-    if record and not record.cause then
+    if record and not record.cause and not record.scheduled then
       redis.call('HSET', GROUPS, record.group, id)
     end
   end
@@ -164,9 +170,10 @@ local function phases(progress)
     {scan = 'ZSCAN', key = RUNNING, visit = bury},
     {scan = 'ZSCAN', key = UNSUPPORTED, visit = bury},
     {scan = 'ZSCAN', key = DEAD, visit = bury},
+    {scan = 'ZSCAN', key = SCHEDULED, visit = bury},
     {
       scan = 'HSCAN', key = LEASES, visit = check_lease, needs_values = true,
-      then_delete = {GROUPS, NEXTS, PENDING, HEADS}
+      then_delete = {GROUPS, NEXTS, PENDING, HEADS, SCHEDULED}
     },
     {scan = 'HSCAN', key = JOBS, visit = index},
     {scan = 'HSCAN', key = JOBS, visit = index_last},

@@ -11,7 +11,7 @@ use super::repair::RepairStatus;
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
 use crate::backend::jobs::{
-    Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, SettleReply,
+    Cancellation, DeadJob, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, SettleReply,
     UnsupportedJob,
 };
 use crate::backend::{Applied, BackendError, BackendErrorKind};
@@ -49,7 +49,14 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
     };
     Some(LeasedJobs {
         leased: list(leased, leased_job)?,
-        dead: list(dead, uuid)?,
+        dead: list(dead, |reply| match array(reply)? {
+            [id, group, payload] => Some(DeadJob {
+                id: uuid(id)?,
+                group: text(group)?,
+                payload: text(payload)?,
+            }),
+            _ => None,
+        })?,
         unsupported: list(unsupported, |reply| match array(reply)? {
             [id, position, payload] => Some(UnsupportedJob {
                 id: uuid(id)?,

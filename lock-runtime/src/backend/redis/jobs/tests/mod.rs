@@ -7,9 +7,10 @@ use ::url::Url;
 
 use super::*;
 use crate::backend::cleanup::Server as _;
-use crate::backend::jobs::JobResult;
 use crate::backend::jobs::tests::jobs;
+use crate::backend::jobs::tests::scheduling::after;
 use crate::backend::jobs::tests::{StoreFixture, conformance};
+use crate::backend::jobs::{DueTime, JobResult};
 use crate::backend::redis::client::hash_slot::slot;
 use crate::backend::redis::jobs::repair::RepairStatus;
 use crate::backend::redis::jobs::scripts::REPAIR;
@@ -43,6 +44,7 @@ fn call(group: &str) -> NewJob {
         digest: None,
         max_attempts: 2,
         limit: 1_000,
+        due: DueTime::default(),
     }
 }
 
@@ -116,6 +118,7 @@ async fn number_of_keys_does_not_grow_with_jobs() {
     for _ in 0..50 {
         store.enqueue(&call("a long group"), TIMEOUT).await.unwrap();
     }
+    store.enqueue(&after("later", LONG), TIMEOUT).await.unwrap();
     let keys: BTreeSet<String> = server.run(&["KEYS", "*"]);
     let expected = KEYS.map(|key| format!("shop:distributed-lock:{{queue:shop:}}:{key}"));
     assert_eq!(keys, BTreeSet::from(expected));
@@ -135,7 +138,7 @@ async fn unsupported_job_expires_when_idle_worker_returns() {
     let member = format!("w:{}", request.worker_id);
     let _: u8 = server.run(&["ZADD", &queue_key("ended"), "1", &member]);
     let leases = store.lease(&request, TIMEOUT).await.unwrap();
-    assert_eq!(leases.dead, [lease.0]);
+    assert_eq!(leases.dead[0].id, lease.0);
 }
 
 #[tokio::test]
@@ -537,4 +540,23 @@ async fn repair_task_does_not_keep_manager_runtime_alive() {
     drop(background);
     let ended = tokio::time::timeout(TIMEOUT, repair_until(&|| weak.strong_count() == 0)).await;
     assert!(ended.is_ok(), "the runtime was not dropped");
+}
+
+#[tokio::test]
+async fn scheduled_job_survives_eviction_or_becomes_dead_letter() {
+    for (name, state) in [
+        ("scheduled", JobState::Scheduled),
+        ("groups", JobState::Scheduled),
+        ("jobs", JobState::Dead),
+        ("payloads", JobState::Dead),
+    ] {
+        let ((store, server), job) = (calls(), after("later", LONG));
+        store.enqueue(&job, TIMEOUT).await.unwrap();
+        store.enqueue(&call("now"), TIMEOUT).await.unwrap();
+        assert_eq!(server.run::<u8>(&["DEL", &queue_key(name)]), 1);
+        let listed = store.list(state, 0, 9, TIMEOUT).await.unwrap();
+        assert!(listed.iter().any(|record| record.id == job.id), "{name}");
+        assert!(!store.has_unfinished("later", TIMEOUT).await.unwrap(), "{name}");
+        assert!(!is_repair_step(&server), "{name}");
+    }
 }

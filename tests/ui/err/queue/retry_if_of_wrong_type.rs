@@ -1,11 +1,8 @@
 use lock_runtime::{LockError, distributed_lock};
 
-#[distributed_lock(key = "order:<id>", delay = "1s")]
+#[distributed_lock(key = "order:<id>", on_conflict = "queue", retry_if = str::is_empty)]
 async fn ship(id: u64) -> Result<(), LockError> {
-    let _ = id;
     Ok(())
 }
 
-fn main() {
-    let _ = ship(1);
-}
+fn main() {}

@@ -1,6 +1,6 @@
 use lock_runtime::{LockError, distributed_lock};
 
-#[distributed_lock(key = "order:<id>", on_conflict = "queue", delay = 5)]
+#[distributed_lock(key = "order:<id>", on_conflict = "queue", retry_delay = 5)]
 async fn ship(id: u64) -> Result<(), LockError> {
     let _ = id;
     Ok(())

@@ -1,0 +1,110 @@
+//! `Enqueue`: the future that stores a job, for now or for later.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::{Duration, SystemTime};
+
+use super::due::Due;
+use crate::backend::BoxFuture;
+use crate::error::LockError;
+use crate::jobs::ticket::Ticket;
+
+/// The future of [`Queue::enqueue`](crate::jobs::Queue::enqueue) and `TiedTransaction::enqueue`. It
+/// stores a job, and returns its [`Ticket`].
+///
+/// With [`delay`](Self::delay) or [`at`](Self::at), the job is
+/// [`Scheduled`](crate::jobs::JobState::Scheduled) until it is due by the server's clock. It then
+/// joins the jobs of its key, at the back. Until then it holds up no call and no job, counts towards
+/// `max_jobs`, and can be cancelled. It is never coalesced. A time more than 100 years ahead is a
+/// [`LockError::InvalidOption`].
+///
+/// ```
+/// use std::time::{Duration, SystemTime};
+/// use lock_runtime::{LockError, LockManager, distributed_lock};
+///
+/// #[distributed_lock(key = "order:<id>", on_conflict = "queue")]
+/// async fn remind(id: u64) -> Result<(), LockError> {
+///     Ok(())
+/// }
+///
+/// async fn plan(locks: &LockManager, id: u64, deadline: SystemTime) -> Result<(), LockError> {
+///     locks.queue().enqueue(remind(id)).delay(Duration::from_secs(86_400)).await?;
+///     locks.queue().enqueue(remind(id)).at(deadline).await?;
+///     Ok(())
+/// }
+/// ```
+#[must_use = "the job is not enqueued until you `.await` this"]
+pub struct Enqueue<'a, E = LockError> {
+    due: Option<Due>,
+    /// The first poll takes this, and replaces `request` with its result.
+    start: Option<Start<'a, E>>,
+    request: Request<'a, E>,
+}
+
+type Request<'a, E> = BoxFuture<'a, Result<Ticket, E>>;
+type Start<'a, E> = Box<dyn FnOnce(Option<Due>) -> Request<'a, E> + Send + 'a>;
+
+impl<'a, E: 'a> Enqueue<'a, E> {
+    pub(crate) fn new<F>(start: impl FnOnce(Option<Due>) -> F + Send + 'a) -> Self
+    where
+        F: Future<Output = Result<Ticket, E>> + Send + 'a,
+    {
+        Self {
+            due: None,
+            start: Some(Box::new(|due| Box::pin(start(due)))),
+            request: Box::pin(std::future::pending()),
+        }
+    }
+
+    /// Makes the job due `delay` after the server has received it. Replaces an earlier `delay` or
+    /// `at`. [`Enqueue`] has an example.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the future has been polled.
+    #[track_caller]
+    pub fn delay(self, delay: Duration) -> Self {
+        self.due(Due::After(delay))
+    }
+
+    /// Makes the job due at `time`. A time in the past means now. Replaces an earlier `delay` or
+    /// `at`. [`Enqueue`] has an example.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the future has been polled.
+    #[track_caller]
+    pub fn at(self, time: SystemTime) -> Self {
+        self.due(Due::At(time))
+    }
+
+    #[track_caller]
+    fn due(mut self, due: Due) -> Self {
+        assert!(
+            self.start.is_some(),
+            "the job is already on its way; set its time before the first poll"
+        );
+        self.due = Some(due);
+        self
+    }
+}
+
+impl<E> Future for Enqueue<'_, E> {
+    type Output = Result<Ticket, E>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Some(start) = self.start.take() {
+            self.request = start(self.due);
+        }
+        self.request.as_mut().poll(context)
+    }
+}
+
+impl<E> fmt::Debug for Enqueue<'_, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Enqueue")
+            .field("due", &self.due)
+            .finish_non_exhaustive()
+    }
+}

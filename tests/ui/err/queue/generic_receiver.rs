@@ -1,0 +1,12 @@
+use lock_runtime::{LockError, distributed_lock};
+
+struct Orders<S>(S);
+
+impl<S> Orders<S> {
+    #[distributed_lock(key = "order:<id>", on_conflict = "queue")]
+    async fn ship(self: &Orders<S>, id: u64) -> Result<(), LockError> {
+        Ok(())
+    }
+}
+
+fn main() {}

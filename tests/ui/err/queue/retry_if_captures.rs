@@ -1,0 +1,8 @@
+use lock_runtime::{LockError, distributed_lock};
+
+#[distributed_lock(key = "order:<id>", on_conflict = "queue", retry_if = |_| id > 0)]
+async fn ship(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+fn main() {}
