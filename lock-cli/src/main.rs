@@ -89,7 +89,7 @@ enum Command {
         /// The key, without the namespace
         key: String,
     },
-    /// Show job counts, unfinished jobs, and dead letters (jobs that failed permanently)
+    /// Show job counts, unfinished and scheduled jobs, and dead letters (jobs that failed permanently)
     Queue {
         #[command(subcommand)]
         change: Option<QueueChange>,

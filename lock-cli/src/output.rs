@@ -109,6 +109,11 @@ pub(crate) fn age(since: SystemTime) -> Duration {
     since.elapsed().unwrap_or_default()
 }
 
+/// Returns the remaining time by the local clock, or zero if `time` is in the past.
+pub(crate) fn time_until(time: SystemTime) -> Duration {
+    time.duration_since(SystemTime::now()).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,25 +3,25 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::jobs::JobState::{Dead, Delayed, Due, Running, Unsupported};
-use lock_runtime::jobs::{Cancellation, Job, JobState, Queue, QueueCounts};
+use lock_runtime::jobs::JobState::{Dead, Delayed, Due, Running, Scheduled, Unsupported};
+use lock_runtime::jobs::{Cancellation, Job, JobState, Queue, QueueCounts, Ticket};
 use lock_runtime::{Holder, LockError, admin};
 use serde_json::{Value, json};
 
 use crate::holders::owner_and_others;
-use crate::output::{Table, age, duration, print_line, printable, report, timestamp};
+use crate::output::{Table, age, date, duration, print_line, printable, report, time_until, timestamp};
 use crate::server::Server;
 use crate::{CliError, Exit, QueueChange, confirm};
 
-/// The maximum number of unfinished jobs, and of dead letters, listed per namespace.
+/// The maximum number of unfinished jobs, of scheduled jobs, and of dead letters, listed per namespace.
 const MAX_LISTED: u32 = 100;
-/// Jobs have no index by error, and dead letters none by key, so a search reads at most this many
-/// jobs of one state.
+/// Jobs have no index by error, and scheduled jobs and dead letters none by key, so a search reads
+/// at most this many jobs of one state.
 pub(crate) const MAX_SEARCHED: u64 = 10_000;
-const COUNT_TITLES: [&str; 7] = [
+const COUNT_TITLES: [&str; 8] = [
     "NAMESPACE",
     "DUE",
     "OLDEST DUE FOR",
@@ -29,6 +29,7 @@ const COUNT_TITLES: [&str; 7] = [
     "RUNNING",
     "UNSUPPORTED",
     "DEAD",
+    "SCHEDULED",
 ];
 
 /// The jobs of all namespaces.
@@ -37,6 +38,8 @@ pub(crate) struct Overview {
     pub(crate) counts: Vec<(String, QueueCounts)>,
     /// Failing jobs first, then the oldest.
     pub(crate) unfinished: Vec<Unfinished>,
+    /// The next one first.
+    pub(crate) scheduled: Vec<(String, Job)>,
     /// The latest first.
     pub(crate) dead: Vec<(String, Job)>,
 }
@@ -49,11 +52,17 @@ impl Overview {
             let locks = server.in_namespace(&name)?;
             let (queue, mut jobs) = (locks.queue(), BTreeMap::new());
             let counts = queue.counts().await?;
-            if counts.dead == 0 && count_unfinished(&counts) == 0 {
+            if counts.dead == 0 && counts.scheduled == 0 && count_unfinished(&counts) == 0 {
                 continue;
             }
+            // Only the first job of a key can have begun. Asking the server for that job would make
+            // Redis walk through all jobs of the key.
+            let mut first_jobs = BTreeMap::new();
             for state in [Running, Unsupported, Delayed, Due] {
                 let searched = search(&queue, state, |job| {
+                    if job.attempts_made() > 0 || matches!(job.state(), Running | Unsupported) {
+                        first_jobs.insert(job.key().as_str().to_owned(), FirstJob::new(&job));
+                    }
                     // A job that has changed its state meanwhile is found twice.
                     jobs.retain(|(_, _, ticket), _| *ticket != job.ticket());
                     jobs.insert(order(&job), job);
@@ -66,14 +75,18 @@ impl Overview {
             // A key that cannot be inspected, such as one with another type, must not hide the
             // jobs.
             let holders = join_all(jobs.values().map(async |job| locks.inspect(job.key()).await.ok()?)).await;
-            let jobs = jobs.into_values().zip(holders);
-            all.unfinished
-                .extend(jobs.map(|(job, holder)| Unfinished::new(&name, job, holder.as_ref())));
+            for (job, holder) in jobs.into_values().zip(holders) {
+                let first = first_jobs.get(job.key().as_str()).copied();
+                all.unfinished.push(Unfinished::new(&name, job, holder.as_ref(), first));
+            }
+            let later = queue.list(Scheduled, 0, MAX_LISTED).await?;
+            all.scheduled.extend(later.into_iter().map(|job| (name.clone(), job)));
             let letters = queue.list(Dead, 0, MAX_LISTED).await?;
             all.dead.extend(letters.into_iter().map(|job| (name.clone(), job)));
             all.counts.push((name, counts));
         }
         all.unfinished.sort_by_key(|unfinished| order(&unfinished.job));
+        all.scheduled.sort_by_key(|(_, job)| job.next_attempt_at());
         all.dead.sort_by_key(|(_, job)| Reverse(job.died_at()));
         Ok(all)
     }
@@ -94,12 +107,13 @@ pub(crate) async fn search(queue: &Queue, state: JobState, mut visit: impl FnMut
 
 pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliError> {
     let jobs = Overview::read(server).await?;
-    let (counts, dead) = (&jobs.counts, &jobs.dead);
+    let (counts, scheduled, dead) = (&jobs.counts, &jobs.scheduled, &jobs.dead);
     if as_json {
         let counts = counts.iter().map(counts_json);
         let dead = dead.iter().map(|(namespace, job)| dead_letter_json(namespace, job));
         counts
             .chain(jobs.unfinished.iter().map(Unfinished::json))
+            .chain(scheduled.iter().map(|(namespace, job)| scheduled_json(namespace, job)))
             .chain(dead)
             .try_for_each(print_line)?;
     } else if counts.is_empty() {
@@ -109,6 +123,7 @@ pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliErro
         let total = |count: fn(&QueueCounts) -> u64| counts.iter().map(|(_, counts)| count(counts)).sum();
         let heading = "Unfinished jobs, failing ones first, then the oldest";
         print_jobs(heading, &jobs.unfinished, total(count_unfinished))?;
+        print_scheduled(scheduled.iter().map(|(_, job)| job), total(|counts| counts.scheduled))?;
         print_dead_letters(dead.iter().map(|(_, job)| job), total(|counts| counts.dead))?;
     }
     Ok(Exit::Success)
@@ -117,6 +132,12 @@ pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliErro
 pub(crate) fn print_jobs(heading: &str, jobs: &[Unfinished], count: u64) -> io::Result<()> {
     let titles = ["TICKET", "AGE", "STATE", "ATTEMPTS", "FUNCTION", "KEY", "LAST ERROR"];
     print_section(heading, titles, jobs.iter().map(Unfinished::row).collect(), count)
+}
+
+pub(crate) fn print_scheduled<'a>(jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
+    let titles = ["TICKET", "DUE AT", "DUE IN", "FUNCTION", "KEY"];
+    let rows = jobs.map(scheduled_row).collect();
+    print_section("Scheduled jobs, the next one first", titles, rows, count)
 }
 
 pub(crate) fn print_dead_letters<'a>(jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
@@ -236,10 +257,11 @@ pub(crate) fn counts_json((namespace, counts): &(String, QueueCounts)) -> Value 
         "running": counts.running,
         "unsupported": counts.unsupported,
         "dead": counts.dead,
+        "scheduled": counts.scheduled,
     })
 }
 
-fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 7] {
+fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 8] {
     [
         printable(namespace),
         counts.due.to_string(),
@@ -248,7 +270,24 @@ fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 7] {
         counts.running.to_string(),
         counts.unsupported.to_string(),
         counts.dead.to_string(),
+        counts.scheduled.to_string(),
     ]
+}
+
+/// The job for which all other jobs of its key wait.
+#[derive(Clone, Copy)]
+pub(crate) struct FirstJob {
+    ticket: Ticket,
+    is_failing: bool,
+}
+
+impl FirstJob {
+    pub(crate) fn new(job: &Job) -> Self {
+        Self {
+            ticket: job.ticket(),
+            is_failing: job.last_error().is_some(),
+        }
+    }
 }
 
 pub(crate) struct Unfinished {
@@ -256,20 +295,24 @@ pub(crate) struct Unfinished {
     job: Job,
     /// Who holds the job's lock, unless that is the job's own worker.
     waits_for: Option<String>,
+    /// The first job of the key, if that is known to be another job.
+    behind: Option<FirstJob>,
 }
 
 impl Unfinished {
-    pub(crate) fn new(namespace: &str, job: Job, holder: Option<&Holder>) -> Self {
+    pub(crate) fn new(namespace: &str, job: Job, holder: Option<&Holder>, first: Option<FirstJob>) -> Self {
         let other = holder.filter(|holder| job.worker() != Some(holder.owner()));
         Self {
             namespace: namespace.to_owned(),
             waits_for: other.map(owner_and_others),
+            behind: first.filter(|first| first.ticket != job.ticket() && job.state() != Running),
             job,
         }
     }
 
     pub(crate) fn json(&self) -> Value {
         let job = &self.job;
+        let behind = |first: FirstJob| json!({"ticket": first.ticket.to_string(), "is_failing": first.is_failing});
         json!({
             "namespace": self.namespace,
             "ticket": job.ticket().to_string(),
@@ -280,6 +323,7 @@ impl Unfinished {
             "next_attempt_at": job.next_attempt_at().map(timestamp),
             "worker": job.worker(),
             "waits_for": self.waits_for,
+            "behind": self.behind.map(behind),
             "error": job.last_error(),
             "attempts_made": job.attempts_made(),
             "max_attempts": job.max_attempts(),
@@ -288,13 +332,12 @@ impl Unfinished {
 
     fn row(&self) -> [String; 7] {
         let (job, name) = (&self.job, self.job.state().name());
-        let state = match (&self.waits_for, job.next_attempt_at(), job.worker()) {
-            (Some(holder), ..) => format!("{name}, waits for {holder}"),
-            (_, Some(next), _) if job.state() == Delayed => {
-                let delay = next.duration_since(SystemTime::now()).unwrap_or_default();
-                format!("{name} for {}", duration(delay))
-            }
-            (_, _, Some(worker)) => format!("{name} on {}", printable(worker)),
+        let state = match (self.behind, &self.waits_for, job.next_attempt_at(), job.worker()) {
+            (Some(first), ..) if first.is_failing => "behind a failing job".to_owned(),
+            (Some(_), ..) => "behind an earlier job".to_owned(),
+            (_, Some(holder), ..) => format!("{name}, waits for {holder}"),
+            (.., Some(next), _) if job.state() == Delayed => format!("{name} for {}", duration(time_until(next))),
+            (.., Some(worker)) => format!("{name} on {}", printable(worker)),
             _ => name.to_owned(),
         };
         [
@@ -307,6 +350,22 @@ impl Unfinished {
             printable(job.last_error().unwrap_or("-")),
         ]
     }
+}
+
+pub(crate) fn scheduled_json(namespace: &str, job: &Job) -> Value {
+    // Until it is due, the job waits neither for a holder nor for another job.
+    Unfinished::new(namespace, job.clone(), None, None).json()
+}
+
+fn scheduled_row(job: &Job) -> [String; 5] {
+    let due = job.next_attempt_at().unwrap_or(job.stored_at());
+    [
+        job.ticket().to_string(),
+        date(due),
+        duration(time_until(due)),
+        printable(job.function().unwrap_or("?")),
+        printable(job.key().as_str()),
+    ]
 }
 
 pub(crate) fn dead_letter_json(namespace: &str, job: &Job) -> Value {

@@ -11,14 +11,18 @@ use serde_json::{Value, json};
 use crate::hold_status::{Status, is_standby};
 use crate::holders::{Held, TITLES, explain_tie, say_free};
 use crate::output::{Table, date, duration, print_line, printable, timestamp};
-use crate::queue::{self, MAX_SEARCHED, Unfinished, dead_letter_json, print_dead_letters, print_jobs};
+use crate::queue::{
+    self, FirstJob, MAX_SEARCHED, Unfinished, dead_letter_json, print_dead_letters, print_jobs, print_scheduled,
+    scheduled_json,
+};
 use crate::schedules::Scheduled;
 use crate::server::{Candidate, Server};
 use crate::{CliError, Exit};
 
-/// The maximum number of unfinished jobs, and of dead letters, listed for a key.
+/// The maximum number of unfinished jobs, of scheduled jobs, and of dead letters, listed for a key.
 const JOBS: u32 = 20;
 const JOBS_PART: &str = "jobs";
+const SCHEDULED_PART: &str = "scheduled jobs";
 const DEAD_LETTERS_PART: &str = "dead letters";
 
 /// Everything that one namespace stores for the key: its holder, cached result, schedule and jobs.
@@ -31,26 +35,27 @@ pub(crate) struct Report {
     jobs: Vec<Unfinished>,
     /// The total number of the key's unfinished jobs, including those that are not in `jobs`.
     job_count: u64,
-    dead_letters: DeadLetters,
+    scheduled_jobs: FoundJobs,
+    dead_letters: FoundJobs,
 }
 
-/// The result of a search for the dead letters of one key.
+/// The result of a search for the scheduled jobs or the dead letters of one key.
 #[derive(Default)]
-struct DeadLetters {
-    latest: Vec<Job>,
-    /// The number of dead letters that were found, including those that are not in `latest`.
+struct FoundJobs {
+    listed: Vec<Job>,
+    /// The number of jobs that were found, including those that are not in `listed`.
     count: u64,
-    /// True if the namespace has older dead letters that were not searched.
+    /// True if the namespace has more jobs in this state that were not searched.
     is_incomplete: bool,
 }
 
-impl DeadLetters {
-    async fn search(queue: &Queue, key: &str) -> Result<Self, LockError> {
+impl FoundJobs {
+    async fn search(queue: &Queue, state: JobState, key: &str) -> Result<Self, LockError> {
         let mut found = Self::default();
-        let searched = queue::search(queue, JobState::Dead, |job| {
+        let searched = queue::search(queue, state, |job| {
             if job.key().as_str() == key {
                 found.count += 1;
-                found.latest.extend((found.count <= JOBS.into()).then_some(job));
+                found.listed.extend((found.count <= JOBS.into()).then_some(job));
             }
         });
         found.is_incomplete = !searched.await?;
@@ -91,6 +96,12 @@ pub(crate) async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec
         if report.candidate.is_used {
             failures.extend(failed);
         }
+        if report.scheduled_jobs.is_incomplete {
+            warnings.push(format!(
+                "searched only the next {MAX_SEARCHED} scheduled jobs in the namespace {:?}; this key may have later ones",
+                report.candidate.namespace
+            ));
+        }
         if report.dead_letters.is_incomplete {
             warnings.push(format!(
                 "searched only the latest {MAX_SEARCHED} dead letters in the namespace {:?}; this key may have older \
@@ -102,7 +113,7 @@ pub(crate) async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec
     }
     // If a read failed and nothing was found, the key may not be free, so return the error.
     // Failures to read jobs only cause a warning, because the user may have no permission for jobs.
-    let is_required = |(part, _): &(&str, LockError)| ![JOBS_PART, DEAD_LETTERS_PART].contains(part);
+    let is_required = |(part, _): &(&str, LockError)| ![JOBS_PART, SCHEDULED_PART, DEAD_LETTERS_PART].contains(part);
     if let Some(index) = failures.iter().position(is_required).filter(|_| reports.is_empty()) {
         return Err(failures.swap_remove(index).1.into());
     }
@@ -128,12 +139,13 @@ impl Report {
     async fn read(server: &Server, candidate: Candidate) -> (Self, Failures) {
         let Candidate { locks, key, .. } = &candidate;
         let queue = locks.queue();
-        let (held, result, schedule, jobs, dead_letters) = tokio::join!(
+        let (held, result, schedule, jobs, scheduled_jobs, dead_letters) = tokio::join!(
             server.holder(&candidate),
             admin::cached_result(locks, key.clone()),
             Scheduled::read(&candidate),
             admin::unfinished_jobs(&queue, key.as_str(), JOBS),
-            DeadLetters::search(&queue, key.as_str()),
+            FoundJobs::search(&queue, JobState::Scheduled, key.as_str()),
+            FoundJobs::search(&queue, JobState::Dead, key.as_str()),
         );
         let mut failures = Failures::new();
         let held = or_empty(held, "lock", &mut failures);
@@ -141,10 +153,12 @@ impl Report {
         let schedule = or_empty(schedule, "schedule", &mut failures);
         let (jobs, job_count) = or_empty(jobs, JOBS_PART, &mut failures);
         let holder = held.as_ref().map(|held| &held.holder);
+        let first = jobs.first().map(FirstJob::new);
         let jobs = jobs
             .into_iter()
-            .map(|job| Unfinished::new(&candidate.namespace, job, holder))
+            .map(|job| Unfinished::new(&candidate.namespace, job, holder, first))
             .collect();
+        let scheduled_jobs = or_empty(scheduled_jobs, SCHEDULED_PART, &mut failures);
         let dead_letters = or_empty(dead_letters, DEAD_LETTERS_PART, &mut failures);
         let report = Self {
             candidate,
@@ -153,6 +167,7 @@ impl Report {
             schedule,
             jobs,
             job_count,
+            scheduled_jobs,
             dead_letters,
         };
         (report, failures)
@@ -163,7 +178,8 @@ impl Report {
             && self.result.is_none()
             && self.schedule.is_none()
             && self.jobs.is_empty()
-            && self.dead_letters.latest.is_empty()
+            && self.scheduled_jobs.listed.is_empty()
+            && self.dead_letters.listed.is_empty()
     }
 
     /// Returns the report as one JSON object. If the lock is held, the object includes all fields
@@ -176,8 +192,11 @@ impl Report {
         fields["last_success"] = fields["schedule"]["last_success"].clone();
         fields["jobs"] = self.jobs.iter().map(Unfinished::json).collect();
         fields["job_count"] = self.job_count.into();
+        let scheduled_jobs = self.scheduled_jobs.listed.iter();
+        fields["scheduled_jobs"] = scheduled_jobs.map(|job| scheduled_json(namespace, job)).collect();
+        fields["scheduled_job_count"] = self.scheduled_jobs.count.into();
         fields["dead_letter_count"] = self.dead_letters.count.into();
-        let dead_letters = self.dead_letters.latest.iter();
+        let dead_letters = self.dead_letters.listed.iter();
         fields["dead_letters"] = dead_letters.map(|job| dead_letter_json(namespace, job)).collect();
         let result = self.result.as_ref().map(|result| result_json(result, with_value));
         with_raw_field(&fields, "result", result.as_deref().unwrap_or("null"))
@@ -198,7 +217,8 @@ impl Report {
         }
         let title = "Unfinished jobs, in the order in which they run";
         print_jobs(title, &self.jobs, self.job_count)?;
-        print_dead_letters(self.dead_letters.latest.iter(), self.dead_letters.count)
+        print_scheduled(self.scheduled_jobs.listed.iter(), self.scheduled_jobs.count)?;
+        print_dead_letters(self.dead_letters.listed.iter(), self.dead_letters.count)
     }
 }
 

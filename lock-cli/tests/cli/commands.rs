@@ -422,7 +422,7 @@ async fn queue_command_shows_retries_cancels_and_purges_dead_letters() {
         dead_letter(&locks, 3).await,
     ];
     let shown = run(&url, &["queue"]);
-    assert_eq!(shown.line("lock:"), "lock: 0 - 0 0 0 3");
+    assert_eq!(shown.line("lock:"), "lock: 0 - 0 0 0 3 0");
     let letter = shown.line(&tickets[0].to_string());
     assert!(
         letter.contains("support::send_mail mail:1 failed the mail server refuses 1"),

@@ -12,7 +12,7 @@ use lock_tests::{RedisServer, TIMEOUT, eventually, spawn, within};
 use serde_json::Value;
 
 use crate::browser::Browser;
-use crate::show::{enqueue, fail_once, remind};
+use crate::show::{enqueue, fail_once, remind, scheduled_job};
 use crate::support::{DECADES, dead_letter, failing_schedule, lead, program, tied_transaction, web_1};
 
 /// A running `distributed-lock serve`.
@@ -42,6 +42,11 @@ async fn text(page: &Client) -> String {
 
 async fn until_shown(page: &Client, what: &str) {
     eventually(what, TIMEOUT, async || text(page).await.contains(what)).await;
+}
+
+async fn until_in(page: &Client, id: &str, what: &str) {
+    let section = page.find(Locator::Id(id)).await.unwrap();
+    eventually(what, TIMEOUT, async || section.text().await.unwrap().contains(what)).await;
 }
 
 async fn until_gone(page: &Client, what: &str) {
@@ -122,15 +127,12 @@ async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
     let (served, browser) = (serve(&server, &[]), Browser::start(1000, 900, "light").await);
     let page = &browser.client;
     page.goto(&served.url).await.unwrap();
-    let until_in = async |id: &str, what: &str| {
-        let section = page.find(Locator::Id(id)).await.unwrap();
-        eventually(what, TIMEOUT, async || section.text().await.unwrap().contains(what)).await;
-    };
-    until_in("problems", "the disk is full (2 attempts").await;
-    until_in("problems", "the mailbox 7 is full").await;
-    until_in("schedules", "sweep").await;
-    until_in("jobs", "waits for web-1").await;
-    until_in("jobs-title", "902 more").await;
+    until_in(page, "problems", "the disk is full (2 attempts").await;
+    until_in(page, "problems", "the mailbox 7 is full").await;
+    until_in(page, "schedules", "report").await;
+    until_in(page, "schedules", "sweep").await;
+    until_in(page, "jobs", "waits for web-1").await;
+    until_in(page, "jobs-title", "902 more").await;
     let fits = "return document.getElementById('problems').getBoundingClientRect().bottom < innerHeight";
     assert_eq!(run_script(page, fits).await, true);
 
@@ -143,10 +145,37 @@ async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
     ] {
         input.clear().await.unwrap();
         input.send_keys(&format!("{key}\n")).await.unwrap();
-        until_in("found-title", &format!("{key} at")).await;
-        until_in("found", what).await;
+        until_in(page, "found-title", &format!("{key} at")).await;
+        until_in(page, "found", what).await;
     }
-    until_in("found", "behind an earlier job").await;
+    until_in(page, "found", "behind a failing job").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_shows_ticket_of_each_job_and_why_it_waits() {
+    let server = RedisServer::start();
+    let locks = web_1(&server).await;
+    let dead = dead_letter(&locks, 7).await;
+    let failing = locks.queue().enqueue(remind(&locks, 7)).await.unwrap();
+    fail_once(&locks, failing).await;
+    let (behind, later) = (enqueue(&locks, 7).await, scheduled_job(&locks, 7).await);
+    let (served, browser) = (serve(&server, &[]), Browser::start(1000, 800, "light").await);
+    let page = &browser.client;
+    page.goto(&served.url).await.unwrap();
+    until_in(page, "queues", "1 scheduled").await;
+    let input = page.find(Locator::Id("key")).await.unwrap();
+    input.send_keys("mail:7\n").await.unwrap();
+    for (list, ticket, what) in [
+        ("dead", dead, "dead for "),
+        ("jobs", failing, "enqueued "),
+        ("jobs", behind, "behind a failing job"),
+        ("later", later, "2096"),
+    ] {
+        for id in [list, "found"] {
+            until_in(page, id, &format!("Ticket {ticket}")).await;
+            until_in(page, id, what).await;
+        }
+    }
 }
 
 /// Waits until the entry for the lock `key` contains `what`. Returns the entry's whole text, and

@@ -1,7 +1,7 @@
 //! Tests of `distributed-lock show` and `queue`: cached results, jobs, leaders and open ties.
 
 use std::error::Error;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::{Outcome, Ticket};
@@ -20,7 +20,7 @@ async fn charge(locks: &LockManager, id: u32) -> Result<(String, u128), LockErro
     Ok((format!("receipt {id}"), u128::MAX))
 }
 
-#[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 5, delay = "1h", manager = locks)]
+#[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 5, retry_delay = "1h", manager = locks)]
 pub(crate) async fn remind(#[state] locks: &LockManager, id: u32) -> Result<Outcome<()>, Box<dyn Error + Send + Sync>> {
     Err(format!("the mailbox {id} is full").into())
 }
@@ -39,6 +39,12 @@ async fn failing_job(locks: &LockManager, id: u32) -> Ticket {
     guard.release().await.unwrap();
     fail_once(locks, ticket).await;
     ticket
+}
+
+/// Enqueues a job that is due at 2096-10-02T07:06:40Z.
+pub(crate) async fn scheduled_job(locks: &LockManager, id: u32) -> Ticket {
+    let time = UNIX_EPOCH + Duration::from_secs(4_000_000_000);
+    locks.queue().enqueue(remind(locks, id)).at(time).await.unwrap()
 }
 
 /// Runs a worker until the job's first attempt has failed.
@@ -126,7 +132,10 @@ async fn check_unfinished_jobs(fixture: &Fixture) {
             line.ends_with(" 1/5 cli::show::remind mail:7 the mailbox 7 is full"),
             "{line}"
         );
-        assert!(output.line(&second).contains(" 0/5 "), "{output:?}");
+        assert!(
+            output.line(&second).contains(" behind a failing job 0/5 "),
+            "{output:?}"
+        );
         assert!(output.line(&dead).ends_with("the mail server refuses 7"), "{output:?}");
         assert_eq!(output.output.contains(&other), arguments == ["queue"], "{output:?}");
     }
@@ -137,10 +146,36 @@ async fn check_unfinished_jobs(fixture: &Fixture) {
         json!([first, "delayed", 1, "the mailbox 7 is full"])
     );
     assert_eq!(object["jobs"][1]["ticket"], second);
+    assert_eq!(
+        object["jobs"][1]["behind"],
+        json!({"ticket": first, "is_failing": true})
+    );
     assert_eq!(object["job_count"], 2);
     assert_eq!(object["dead_letters"][0]["ticket"], dead);
     let listed = run(url, &["queue", "--json"]);
     assert_eq!(&serde_json::from_str::<Value>(&listed.line(&first)).unwrap(), job);
+}
+
+async fn check_scheduled_job(fixture: &Fixture) {
+    let url = fixture.url();
+    let ticket = scheduled_job(fixture.manager(), 9).await.to_string();
+    for arguments in [&["show", "mail:9"][..], &["queue"]] {
+        let line = run(url, arguments).line(&ticket);
+        assert!(line.starts_with(&format!("{ticket} 2096-10-02T07:06:40Z ")), "{line}");
+    }
+    let object = shown(url, "mail:9");
+    let job = &object["scheduled_jobs"][0];
+    assert_eq!(
+        json!([object["job_count"], object["scheduled_job_count"]]),
+        json!([0, 1])
+    );
+    assert_eq!(job["state"], "scheduled");
+    assert_eq!(job["next_attempt_at"], "2096-10-02T07:06:40.000Z");
+    let listed = run(url, &["queue", "--json"]);
+    assert!(listed.output.contains(r#""scheduled":1"#), "{listed:?}");
+    assert_eq!(&serde_json::from_str::<Value>(&listed.line(&ticket)).unwrap(), job);
+    assert_eq!(run(url, &["queue", "cancel", &ticket]).code, 0);
+    assert_eq!(run(url, &["show", "mail:9"]).code, 1);
 }
 
 async fn check_periodic_job(fixture: &Fixture) {
@@ -204,6 +239,7 @@ async fn show_reports_holders_results_and_jobs_on_every_topology() {
         check_leader_and_hold_at_least(&fixture).await;
         if fixture.name() != Topology::Redlock.name() {
             check_cached_result(&fixture).await;
+            check_scheduled_job(&fixture).await;
             check_unfinished_jobs(&fixture).await;
             check_periodic_job(&fixture).await;
         }

@@ -60,7 +60,7 @@ pub(crate) fn lead(request: LockRequest) -> JoinHandle<Result<(), LockError>> {
     spawn(request.lead(|_| std::future::pending()))
 }
 
-#[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 1, delay = "10ms", manager = locks)]
+#[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 1, retry_delay = "10ms", manager = locks)]
 async fn send_mail(#[state] locks: &LockManager, id: u32) -> Result<Outcome<()>, Box<dyn Error + Send + Sync>> {
     Err(format!("the mail server refuses {id}").into())
 }
