@@ -22,6 +22,5 @@ async fn review(State(shop): State<Shop>, Path(id): Path<u64>) -> Result<StatusC
 
 #[distributed_lock(key = "mail", ttl = "10s", on_conflict = "queue", manager = shop)]
 async fn ask_for_review(#[state] shop: &Shop, order: u64) -> Result<(), ShopError> {
-    send(order, "how did you like it?").await;
-    Ok(())
+    send(order, "how did you like it?").await
 }

@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use orders_service::{Shop, tell_customer};
+use orders_service::Shop;
 use serde::Serialize;
 
 use crate::ShopFailure;
@@ -46,6 +46,9 @@ async fn show(State(shop): State<Shop>, Path(id): Path<u64>) -> Json<Order> {
 async fn ship(State(shop): State<Shop>, Path(id): Path<u64>) -> Result<Json<Order>, ShopFailure> {
     let shipment = shop.ship(id).await?;
     tell(&shop, id, "it was shipped").await;
+    if let Err(error) = shop.remind_later(id).await {
+        eprintln!("the customer of order {id} gets no reminder: {error}");
+    }
     Ok(Json(Order {
         order: id,
         state: "shipped".to_owned(),
@@ -69,7 +72,7 @@ async fn take_stock(State(shop): State<Shop>) -> Result<Result<Json<Stock>, Stat
 
 /// Emails the customer. A failure is only logged, because the order has already been changed.
 async fn tell(shop: &Shop, id: u64, news: &str) {
-    if let Err(error) = tell_customer(shop, id, news.to_owned()).await {
+    if let Err(error) = shop.tell_customer(id, news).await {
         eprintln!("the customer of order {id} gets no mail ({news}): {error}");
     }
 }

@@ -35,7 +35,22 @@ pub enum ShopError {
         /// The order's number.
         id: u64,
     },
+    /// The email provider does not know the customer's address.
+    #[error("the customer of order {id} has no mailbox")]
+    NoMailbox {
+        /// The order's number.
+        id: u64,
+    },
     /// A function that writes was called without a lock.
     #[error("an order is written only by a function with #[distributed_lock]")]
     OutsideLock,
+}
+
+impl ShopError {
+    /// Returns true if another attempt may succeed. After any other error, a job becomes a dead
+    /// letter at once, so that it does not hold up the jobs behind it.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Lock(_) | Self::Stopped { .. } | Self::Stale { .. })
+    }
 }

@@ -1,5 +1,5 @@
 //! The service layer of the `orders` example. Only one replica at a time works on an order. This
-//! crate does not depend on HTTP.
+//! crate does not depend on HTTP. The methods of [`Shop`] use all four conflict policies.
 
 mod database;
 mod error;
@@ -13,13 +13,16 @@ use lock_runtime::{Fence, Lease, LockManager, LostReason, current, distributed_l
 
 pub use crate::database::{Database, State};
 pub use crate::error::ShopError;
-pub use crate::mail::{send, tell_customer};
+pub use crate::mail::{ORDER_WITHOUT_MAILBOX, send};
 
 /// How long it takes to pack an order.
 pub const PACKING: Duration = Duration::from_secs(2);
 
 /// How often the shipped orders are counted.
 const COUNTING: Duration = Duration::from_secs(60);
+
+/// How long after shipping the customer gets a reminder.
+const REMINDER: Duration = Duration::from_secs(7 * 86_400);
 
 /// One replica's handle to the shop.
 #[derive(Clone, Debug)]
@@ -86,6 +89,35 @@ impl Shop {
     #[distributed_lock(key = "stock-taking", ttl = "10s", on_conflict = "skip", manager = self.locks)]
     pub async fn take_stock(&self) -> Result<Option<usize>, ShopError> {
         Ok(Some(self.database.count(State::Shipped)))
+    }
+
+    /// Tells the customer what happened to an order. The provider accepts one email at a time
+    /// across all replicas. If the lock is held, the call enqueues a job, and a worker sends the
+    /// queued emails in order.
+    ///
+    /// The job runs on the `Shop` of the worker, which finds that value by the type of `self`.
+    ///
+    /// # Errors
+    /// Returns [`ShopError::NoMailbox`], or an error of the lock or the job queue.
+    #[distributed_lock(
+        key = "mail",
+        ttl = "10s",
+        on_conflict = "queue",
+        retry_if = ShopError::is_transient,
+        manager = self.locks
+    )]
+    pub async fn tell_customer(self: &Shop, order: u64, news: &str) -> Result<(), ShopError> {
+        send(order, news).await
+    }
+
+    /// Reminds the customer in a week. Until then, the job holds up no other email.
+    ///
+    /// # Errors
+    /// Returns an error if the job queue fails.
+    pub async fn remind_later(&self, order: u64) -> Result<(), ShopError> {
+        let reminder = self.tell_customer(order, "you can return it for one more week");
+        self.locks.queue().enqueue(reminder).delay(REMINDER).await?;
+        Ok(())
     }
 
     /// Reports the number of shipped orders every minute. One replica does this until it stops, and

@@ -1,29 +1,24 @@
-//! Customer emails. An email must be sent even though nobody waits for it, so it is enqueued as a
-//! job if it cannot be sent immediately.
+//! A simulated email provider.
 
 use std::time::Duration;
 
-use lock_runtime::distributed_lock;
+use crate::ShopError;
 
-use crate::{Shop, ShopError};
+/// The customer of this order has mistyped their address.
+pub const ORDER_WITHOUT_MAILBOX: u64 = 99_999;
 
 /// How long the provider takes to send an email.
 const SENDING: Duration = Duration::from_millis(50);
 
-/// Tells the customer what happened to an order. The provider accepts one email at a time across
-/// all replicas. If the lock is held, the call enqueues a job, and a worker sends the queued emails
-/// in order.
+/// Sends an email to the customer of an order.
 ///
 /// # Errors
-/// Returns an error if the lock or the job queue fails.
-#[distributed_lock(key = "mail", ttl = "10s", on_conflict = "queue", manager = shop)]
-pub async fn tell_customer(#[state] shop: &Shop, order: u64, news: String) -> Result<(), ShopError> {
-    send(order, &news).await;
-    Ok(())
-}
-
-/// Simulates the email provider.
-pub async fn send(order: u64, text: &str) {
+/// Returns [`ShopError::NoMailbox`] for [`ORDER_WITHOUT_MAILBOX`].
+pub async fn send(order: u64, text: &str) -> Result<(), ShopError> {
     tokio::time::sleep(SENDING).await;
+    if order == ORDER_WITHOUT_MAILBOX {
+        return Err(ShopError::NoMailbox { id: order });
+    }
     println!("mail for order {order}: {text}");
+    Ok(())
 }

@@ -8,6 +8,7 @@
 )]
 
 mod deploy;
+mod mail;
 mod monitoring;
 mod replica;
 mod responses;
