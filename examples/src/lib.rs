@@ -43,23 +43,19 @@ pub async fn replicas(example: &str) -> Result<[Replica; 3], LockError> {
         "on the server that LOCK_URL names"
     };
     println!("Their locks are {place}.\n");
-    let run = std::process::id();
     Ok([
-        replica(example, run, "replica-1").await?,
-        replica(example, run, "replica-2").await?,
-        replica(example, run, "replica-3").await?,
+        replica(example, "replica-1").await?,
+        replica(example, "replica-2").await?,
+        replica(example, "replica-3").await?,
     ])
 }
 
-/// Creates one replica. Replicas with the same `example` and `run` share their locks.
-///
-/// # Errors
-/// Returns the same errors as [`replicas`].
-pub async fn replica(example: &str, run: u32, name: &'static str) -> Result<Replica, LockError> {
+async fn replica(example: &str, name: &'static str) -> Result<Replica, LockError> {
     // `memory://name` is one store for all managers of this process that use the same name.
     let url = server().unwrap_or_else(|| format!("memory://{example}"));
     // Each run has its own namespace, so that two runs on one server do not interfere. A real
     // service would use a fixed namespace, such as its own name.
+    let run = std::process::id();
     let builder = LockManager::builder().url(url).namespace(format!("{example}-{run}:"));
     Ok(Replica {
         name,
@@ -68,8 +64,7 @@ pub async fn replica(example: &str, run: u32, name: &'static str) -> Result<Repl
 }
 
 /// Returns true if the locks are in memory, where other processes cannot see them.
-#[must_use]
-pub fn is_in_this_process() -> bool {
+fn is_in_this_process() -> bool {
     server().is_none_or(|url| url.starts_with("memory:"))
 }
 

@@ -15,7 +15,6 @@ const QUICKSTART: &str = env!("CARGO_BIN_EXE_quickstart");
 const NIGHTLY: &str = env!("CARGO_BIN_EXE_nightly");
 const TRANSFER: &str = env!("CARGO_BIN_EXE_transfer");
 const PROJECTOR: &str = env!("CARGO_BIN_EXE_projector");
-const QUEUE_ORDERS: &str = env!("CARGO_BIN_EXE_queue_orders");
 
 /// Runs an example and returns its output. Panics with the output if the example fails.
 fn output_of(program: &str, lock_url: Option<&str>) -> String {
@@ -105,41 +104,6 @@ fn projector_finishes_report_across_leader_changes() {
         assert_eq!(count(&printed, "the report has 9 rows"), 1, "{printed}");
         assert_eq!(count(&printed, "stops; another one leads"), 2, "{printed}");
     }
-}
-
-/// The example checks each job's outcome itself, so this only checks the output.
-fn assert_queue_orders_output(printed: &str) {
-    assert_eq!(count(printed, "answers 202"), 4, "{printed}");
-    assert_eq!(count(printed, "answers 200: pack"), 1, "{printed}");
-    // The worker was killed during this job, so the job starts twice.
-    assert_eq!(count(printed, "begins: wrap in red"), 2, "{printed}");
-    assert_eq!(count(printed, "is done with it: wrap in red"), 1, "{printed}");
-    assert_eq!(
-        count(printed, "  is a dead letter   send to 1 Nowhere Street"),
-        1,
-        "{printed}"
-    );
-    let begun: Vec<&str> = printed
-        .lines()
-        .filter_map(|line| line.split_once("begins: "))
-        .map(|(_, what)| what)
-        .collect();
-    let mut expected = vec!["pack", "note \"leave it at the door\"", "wrap in red", "wrap in red"];
-    expected.extend(["send to 1 Nowhere Street"; 5]);
-    expected.push("note \"ring twice\"");
-    assert_eq!(begun, expected);
-    assert!(printed.trim_end().ends_with("All as it should be."), "{printed}");
-}
-
-#[test]
-fn queue_orders_runs_in_memory() {
-    assert_queue_orders_output(&output_of(QUEUE_ORDERS, None));
-}
-
-#[test]
-fn queue_orders_survives_killed_worker_on_redis() {
-    let server = RedisServer::start();
-    assert_queue_orders_output(&output_of(QUEUE_ORDERS, Some(&server.url())));
 }
 
 #[test]

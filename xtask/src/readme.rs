@@ -50,7 +50,7 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     let on_postgres = code(&readme, "LOCK_URL=postgres")?;
     let without_feature = format!("! {} 2>&1", on_postgres.replace(" --features postgres", ""));
     expect(&clone, &without_feature, "add `--features postgres`")?;
-    for example in ["nightly", "transfer", "projector", "queue_orders"] {
+    for example in ["nightly", "transfer", "projector"] {
         expect(
             &clone,
             code(&readme, &format!("cargo run --bin {example}"))?,
