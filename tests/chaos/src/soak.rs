@@ -3,6 +3,7 @@
 
 mod callers;
 mod check;
+mod delayed;
 pub(crate) mod flags;
 mod functions;
 mod log;

@@ -54,6 +54,8 @@ impl KeyState {
 
 /// `calls` has the number of jobs for each key. `poison` has the jobs that always fail or crash
 /// their worker: they run several times, and need not complete.
+///
+/// A job with a higher number than its key has in `calls` is delayed. Such jobs run after the others, in any order.
 pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSet<JobId>) -> Findings {
     let mut findings = Findings::default();
     let mut states: HashMap<u32, KeyState> = HashMap::new();
@@ -101,12 +103,13 @@ pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
                         findings.duplicates_without_a_kill += 1;
                     }
                 }
-                let previous = (1..number).rfind(|earlier| !skippable.contains(&(key, *earlier)));
+                let position = number.min(calls.get(&key).unwrap_or(&0) + 1);
+                let previous = (1..position).rfind(|earlier| !skippable.contains(&(key, *earlier)));
                 let has_ended = |earlier| state.ended.contains_key(&earlier) || begun_poison.contains(&(key, earlier));
-                if number < state.latest || !previous.is_none_or(has_ended) {
+                if position < state.latest || !previous.is_none_or(has_ended) {
                     findings.order_violations += 1;
                 }
-                state.latest = state.latest.max(number);
+                state.latest = state.latest.max(position);
                 if poison.contains(&(key, number)) {
                     begun_poison.insert((key, number));
                 }
@@ -206,6 +209,12 @@ mod tests {
             let counts = [found.cancelled_runs, found.order_violations, found.missing];
             assert_eq!(counts, expected, "{log}");
         }
+    }
+
+    #[test]
+    fn checker_expects_delayed_jobs_last_in_any_order() {
+        assert_eq!(findings("s1a e1a s5a e5a s3a e3a", 1, &[]).order_violations, 0);
+        assert_eq!(findings("s3a e3a s1a e1a", 1, &[]).order_violations, 2);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The annotated functions that become jobs.
 
+use std::time::SystemTime;
+
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, distributed_lock};
 
@@ -36,7 +38,7 @@ async fn work(number: u32) {
     key = "soak:<key>",
     ttl = "2s",
     on_conflict = "queue",
-    delay = "200ms",
+    retry_delay = "200ms",
     attempts = 1000
 )]
 pub(crate) async fn step(
@@ -54,8 +56,29 @@ pub(crate) async fn step(
     Ok(Outcome::Done(()))
 }
 
+/// Is enqueued for a later time, and records when it has started.
+#[distributed_lock(
+    key = "soak:<key>",
+    ttl = "2s",
+    on_conflict = "queue",
+    retry_delay = "200ms",
+    attempts = 1000
+)]
+pub(crate) async fn remind(#[state] log: &Log, key: u32, number: u32) -> Result<(), SoakError> {
+    log.set_first_start(key, number, SystemTime::now()).await?;
+    log.started(key, number).await?;
+    work(number).await;
+    Ok(log.ended(key, number).await?)
+}
+
 /// Always fails.
-#[distributed_lock(key = "soak:<key>", ttl = "2s", on_conflict = "queue", delay = "200ms", attempts = 3)]
+#[distributed_lock(
+    key = "soak:<key>",
+    ttl = "2s",
+    on_conflict = "queue",
+    retry_delay = "200ms",
+    attempts = 3
+)]
 pub(crate) async fn fail(#[state] log: &Log, key: u32, number: u32, panics: bool) -> Result<Outcome<()>, SoakError> {
     log.started(key, number).await?;
     work(number).await;
@@ -68,7 +91,13 @@ pub(crate) async fn fail(#[state] log: &Log, key: u32, number: u32, panics: bool
 }
 
 /// Always crashes its worker.
-#[distributed_lock(key = "soak:<key>", ttl = "2s", on_conflict = "queue", delay = "200ms", attempts = 3)]
+#[distributed_lock(
+    key = "soak:<key>",
+    ttl = "2s",
+    on_conflict = "queue",
+    retry_delay = "200ms",
+    attempts = 3
+)]
 pub(crate) async fn crash(#[state] log: &Log, key: u32, number: u32) -> Result<Outcome<()>, SoakError> {
     log.started(key, number).await?;
     std::process::abort()
@@ -80,7 +109,7 @@ pub(crate) async fn crash(#[state] log: &Log, key: u32, number: u32) -> Result<O
     ttl = "2s",
     on_conflict = "queue",
     coalesce,
-    delay = "200ms",
+    retry_delay = "200ms",
     attempts = 1000
 )]
 pub(crate) async fn rebuild(#[state] log: &Log, index: u32) -> Result<(), SoakError> {

@@ -1,5 +1,7 @@
 //! The log of runs, calls, cancellations and kills. All processes append to one Redis list, so events have one order.
 
+use std::time::SystemTime;
+
 use anyhow::{Context, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, AsyncTypedCommands as _};
@@ -84,6 +86,22 @@ impl Log {
     /// Returns the next worker that has asked to be killed.
     pub(crate) async fn next_victim(&self) -> Result<Option<u32>, redis::RedisError> {
         self.connection.clone().lpop(VICTIMS, None).await
+    }
+
+    /// Records when a job has started, unless it has started before.
+    pub(crate) async fn set_first_start(
+        &self,
+        key: u32,
+        number: u32,
+        time: SystemTime,
+    ) -> Result<(), redis::RedisError> {
+        let (name, time) = (format!("start {key} {number}"), humantime::format_rfc3339_nanos(time));
+        self.connection.clone().set_nx(name, time.to_string()).await.map(drop)
+    }
+
+    pub(crate) async fn first_start(&self, key: u32, number: u32) -> Result<Option<SystemTime>> {
+        let time = self.connection.clone().get(format!("start {key} {number}")).await?;
+        Ok(time.as_deref().map(humantime::parse_rfc3339).transpose()?)
     }
 
     /// Changes the data of an index.

@@ -14,6 +14,7 @@ use lock_tests::{RedisServer, Remote, Topology};
 
 use super::callers::Callers;
 use super::check::{JobId, check};
+use super::delayed::Delayed;
 use super::flags::{Plan, Servers};
 use super::functions::{SoakError, crash, fail, rebuild, step};
 use super::log::Log;
@@ -74,14 +75,23 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         tickets: healthy,
         cancelled_under_lock: AtomicU32::new(0),
     };
-    let is_drained = AtomicBool::new(false);
+    let (is_enqueued, is_drained) = (AtomicBool::new(false), AtomicBool::new(false));
+    let under_load = async {
+        let delayed = Delayed::under_load(plan, &locks, &log).await;
+        is_enqueued.store(true, Ordering::Relaxed);
+        delayed
+    };
     let jobs = async {
-        drain(plan, &locks, &mut workers, started, || changes.is_finished()).await?;
+        let calls_have_ended = || changes.is_finished() && is_enqueued.load(Ordering::Relaxed);
+        drain(plan.kill_every, &locks, &mut workers, started, calls_have_ended).await?;
         is_drained.store(true, Ordering::Relaxed);
         Ok(started.elapsed())
     };
-    let (running, ()) = tokio::try_join!(jobs, callers.run(&is_drained))?;
+    let (running, under_load, ()) = tokio::try_join!(jobs, under_load, callers.run(&is_drained))?;
     changes.await??;
+    // Lateness is measured without kills, because a killed worker keeps its jobs until their leases expire.
+    let while_idle = Delayed::while_idle(plan, &locks, &log).await?;
+    drain(Duration::MAX, &locks, &mut workers, started, || true).await?;
     let cancelled_under_lock = callers.cancelled_under_lock.into_inner();
     let (kills, crashes) = (workers.kills, workers.crashes);
     workers.stop().await?;
@@ -90,6 +100,8 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     let found = check(&events, &stored_by_key(plan), &poison.values().copied().collect());
     let (dead, poison): (_, HashSet<_>) = (dead(&locks).await?, poison.into_keys().collect());
     let rebuilds = try_join_all((0..indexes).map(|index| log.rebuilds(index))).await?;
+    let under_load = under_load.check(&log, &events).await?;
+    let while_idle = while_idle.check(&log, &events).await?;
     let rate = |time: Duration| format!("{:.0}", f64::from(plan.calls) / time.as_secs_f64());
     let row = |name: &str, value: &dyn Display| println!("{name:<52}{value}");
     println!();
@@ -113,6 +125,14 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         "calls with `coalesce`, their runs",
         &format!("{}, {runs}", indexes * CHANGES),
     );
+    row(
+        "delayed jobs under load, with idle workers",
+        &format!("{}, {}", under_load.jobs, while_idle.jobs),
+    );
+    row(
+        "greatest lateness with idle workers",
+        &format!("{} ms", while_idle.lateness.as_millis()),
+    );
     let must_be_zero = [
         (
             "calls without a run after them",
@@ -123,6 +143,8 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         ("overlaps", found.overlaps),
         ("runs of cancelled jobs", found.cancelled_runs),
         ("jobs that never ran", found.missing),
+        ("delayed jobs that were early", under_load.early + while_idle.early),
+        ("delayed jobs that were lost", under_load.lost + while_idle.lost),
         (
             "wrong or missing dead letters",
             dead.symmetric_difference(&poison).count() as u64,
@@ -135,6 +157,11 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     ensure!(
         plan.callers == 0 || cancelled_under_lock > 0,
         "no waiting job was cancelled; use more jobs or callers"
+    );
+    ensure!(
+        while_idle.lateness <= plan.max_lateness,
+        "a delayed job started {:.1?} late; if the machine is busy, raise `--max-lateness`",
+        while_idle.lateness
     );
     // The checks prove nothing unless a kill has interrupted at least one run.
     let is_conclusive = found.interrupted > 0 || plan.calls < 2 * KILLED;
@@ -259,21 +286,21 @@ fn stored_by_key(plan: &Plan) -> HashMap<u32, u32> {
 
 /// Kills workers at random until the calls have ended and only dead letters are left.
 async fn drain(
-    plan: &Plan,
+    kill_every: Duration,
     locks: &LockManager,
     workers: &mut Workers,
     started: Instant,
     calls_have_ended: impl Fn() -> bool,
 ) -> Result<()> {
     let queue = locks.queue();
-    let mut next_kill = plan.kill_every;
+    let mut next_kill = kill_every;
     let mut next_line = Duration::from_secs(2);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         workers.replace_crashed().await?;
         workers.kill_victims().await?;
         let (is_last, counts) = (calls_have_ended(), queue.counts().await?);
-        let left = counts.due + counts.delayed + counts.running;
+        let left = counts.due + counts.delayed + counts.scheduled + counts.running;
         if left == 0 && is_last {
             return Ok(());
         }
@@ -281,7 +308,7 @@ async fn drain(
         ensure!(now < LONGEST, "{left} jobs are left after {now:.0?}: {counts:?}");
         if now > next_kill {
             // The interval is random, between zero and twice `kill_every`.
-            next_kill = now + plan.kill_every.mul_f64(2.0 * fastrand::f64());
+            next_kill = now + kill_every.mul_f64(2.0 * fastrand::f64());
             workers.kill_one().await?;
         }
         if now > next_line {

@@ -18,7 +18,7 @@ const LOCKS: u32 = 200;
 /// The worker is timed once in this many rounds.
 const RUN: u32 = 20;
 
-#[distributed_lock(key = "scale:<key>", on_conflict = "queue", delay = "1h", manager = locks)]
+#[distributed_lock(key = "scale:<key>", on_conflict = "queue", retry_delay = "1h", manager = locks)]
 async fn wait(#[state] locks: &LockManager, key: String, number: u32) -> Result<Outcome<u32>, LockError> {
     Ok(Outcome::Done(number))
 }
