@@ -6,5 +6,6 @@ mod lost_during_commit;
 mod responses;
 mod sqlx_pool;
 mod support;
+mod tied_jobs;
 mod tied_transaction;
 mod web;

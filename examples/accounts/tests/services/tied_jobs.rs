@@ -1,0 +1,110 @@
+//! `TiedTransaction::enqueue`: the namespace of the job, and its time.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use accounts::Error;
+use lock_runtime::jobs::{IntoJob, JobOutcome, JobState, PreparedJob, Ticket};
+use lock_runtime::postgres::TiedTransaction;
+use lock_runtime::{LockManager, distributed_lock};
+use lock_tests::within;
+use sqlx::PgPool;
+
+use crate::support::*;
+
+struct Tenant {
+    locks: LockManager,
+    pool: PgPool,
+}
+
+impl Tenant {
+    async fn of(bank: &Bank) -> Self {
+        let builder = LockManager::builder().sqlx_pool(&bank.pool).namespace("tenant");
+        Self {
+            locks: builder.connect().await.unwrap(),
+            pool: bank.pool.clone(),
+        }
+    }
+}
+
+type SentAt = OnceLock<SystemTime>;
+
+#[distributed_lock(key = "mail", on_conflict = "queue")]
+async fn send_mail(#[state] sent_at: &SentAt) -> Result<(), Error> {
+    sent_at.get_or_init(SystemTime::now);
+    Ok(())
+}
+
+#[distributed_lock(key = "audit", on_conflict = "queue", manager = locks)]
+async fn audit(#[state] locks: &LockManager) -> Result<(), Error> {
+    Ok(())
+}
+
+/// Commits even if the job is refused, so that a test sees whatever `enqueue` has written.
+#[distributed_lock(key = "order", manager = tenant.locks)]
+async fn commit_job(tenant: &Tenant, job: impl IntoJob) -> Result<sqlx::Result<Ticket>, Error> {
+    let mut tx = TiedTransaction::begin(&tenant.pool).await?;
+    let ticket = tx.enqueue(job).await;
+    tx.commit().await?;
+    Ok(ticket)
+}
+
+/// Runs a worker until the job is done. Returns when it has sent a mail, if it has.
+async fn run_job(locks: &LockManager, ticket: Ticket) -> Option<SystemTime> {
+    let sent_at = Arc::new(SentAt::new());
+    let done = async { assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done) };
+    let worker = locks.worker().state(Arc::clone(&sent_at)).state(locks.clone());
+    within(SOON, "the job", worker.run_until(done)).await.unwrap();
+    sent_at.get().copied()
+}
+
+#[tokio::test]
+async fn job_runs_in_namespace_of_locked_body() {
+    let bank = Bank::open().await;
+    let (tenant, _guard) = (Tenant::of(&bank).await, bank.locks.set_default());
+    let ticket = commit_job(&tenant, send_mail(&SentAt::new())).await.unwrap().unwrap();
+    assert!(bank.locks.queue().get(ticket).await.unwrap().is_none());
+    assert!(run_job(&tenant.locks, ticket).await.is_some());
+}
+
+#[tokio::test]
+async fn job_prepared_for_another_namespace_is_refused() {
+    let bank = Bank::open().await;
+    let (tenant, _guard) = (Tenant::of(&bank).await, bank.locks.set_default());
+    let job = PreparedJob::new(send_mail(&SentAt::new())).unwrap();
+    let error = commit_job(&tenant, job).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("namespace"), "{error}");
+    assert_eq!(bank.server.sql("SELECT count(*) FROM distributed_lock.job"), "0");
+}
+
+#[tokio::test]
+async fn job_that_names_its_manager_runs_in_that_namespace() {
+    let bank = Bank::open().await;
+    let tenant = Tenant::of(&bank).await;
+    let prepared = commit_job(&tenant, PreparedJob::new(audit(&bank.locks)).unwrap()).await;
+    for ticket in [prepared, commit_job(&tenant, audit(&bank.locks)).await] {
+        run_job(&bank.locks, ticket.unwrap().unwrap()).await;
+    }
+}
+
+#[tokio::test]
+async fn delayed_job_is_scheduled_until_its_time() {
+    const DELAY: Duration = Duration::from_secs(1);
+    let bank = Bank::open().await;
+    let (began, unused) = (SystemTime::now(), SentAt::new());
+    let body = async {
+        let mut tx = TiedTransaction::begin(&bank.pool).await?;
+        let later = [
+            tx.enqueue(send_mail(&unused)).delay(HOUR).await?,
+            tx.enqueue(send_mail(&unused)).at(began + HOUR).await?,
+        ];
+        let soon = tx.enqueue(send_mail(&unused)).delay(DELAY).await?;
+        tx.commit().await.map(|()| (soon, later))
+    };
+    let (soon, later) = bank.locks.lock("order").run(body).await.unwrap().unwrap();
+    assert!(run_job(&bank.locks, soon).await.unwrap() >= began + DELAY);
+    for ticket in later {
+        let job = bank.locks.queue().get(ticket).await.unwrap().unwrap();
+        assert_eq!(job.state(), JobState::Scheduled);
+    }
+}
