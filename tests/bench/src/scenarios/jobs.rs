@@ -1,5 +1,7 @@
 //! Scenarios `jobs-*`: how soon jobs start, and what waiting costs, on Redis and on PostgreSQL.
 
+mod scheduled;
+
 use std::collections::HashMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -20,6 +22,7 @@ const RTT: Duration = Duration::from_millis(20);
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
     let new_server = || Server::Redis(RedisServer::start());
     round_trips(bench, "redis", new_server)?;
+    scheduled::run(bench, "redis", new_server)?;
     held_keys(bench, "redis", new_server)
 }
 
@@ -27,6 +30,7 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
     let (backend, new_server) = (format!("postgres-{major}"), || Server::Postgres(new_postgres()));
     round_trips(bench, &backend, new_server)?;
     idle(bench, &backend)?;
+    scheduled::run(bench, &backend, new_server)?;
     held_keys(bench, &backend, new_server)
 }
 
@@ -37,6 +41,13 @@ enum Server {
 }
 
 impl Server {
+    fn url(&self) -> String {
+        match self {
+            Server::Redis(server) => server.url(),
+            Server::Postgres(server) => server.url(),
+        }
+    }
+
     /// Returns a new proxy and its URL.
     fn proxy(&self, rtt: Duration) -> (Proxy, String) {
         let (port, url) = match self {

@@ -26,6 +26,7 @@ pub(crate) async fn run(plan: &JobPlan) -> Result<Vec<Duration>> {
     match plan.work {
         JobWork::OneKey { workers } => one_key(plan, &client, workers).await,
         JobWork::Latency => latency(plan, &client).await,
+        JobWork::Throughput => throughput(plan, &client).await,
         JobWork::Idle => idle(plan, &client).await,
         JobWork::HeldKeys { at_least } => held_keys(plan, &client, at_least).await,
     }
@@ -64,6 +65,21 @@ async fn latency(plan: &JobPlan, client: &LockManager) -> Result<Vec<Duration>> 
     }
     times.sort_unstable();
     Ok(vec![*times.get(times.len() / 2).context("no job was measured")?])
+}
+
+async fn throughput(plan: &JobPlan, client: &LockManager) -> Result<Vec<Duration>> {
+    enqueue(client, 0..WARM_UP_JOBS).await?;
+    spawn_blocking(wait_for_driver).await??;
+    let began = Instant::now();
+    enqueue(client, (0..plan.jobs).map(|number| number % 300)).await?;
+    let enqueuing = began.elapsed();
+    // The worker stops gracefully, so that it leaves no job to the next round.
+    let last = WARM_UP_JOBS + plan.jobs;
+    let locks = LockManager::connect(&plan.worker_url).await?;
+    locks.worker().concurrency(128).run_until(nth_run(last)).await?;
+    locks.shutdown(Duration::from_secs(10)).await;
+    let running = nth_run(last).await - nth_run(WARM_UP_JOBS).await;
+    Ok(vec![enqueuing / plan.jobs, running / plan.jobs])
 }
 
 async fn idle(plan: &JobPlan, client: &LockManager) -> Result<Vec<Duration>> {

@@ -112,6 +112,8 @@ pub(crate) enum JobWork {
     OneKey { workers: u32 },
     /// Measures the median time from `enqueue` to the body, with an idle worker.
     Latency,
+    /// Enqueues jobs for many keys, and then runs them all. Measures the mean time for a job in each of the two steps.
+    Throughput,
     /// Is ready when the worker has run all jobs and is idle.
     Idle,
     /// Holds the key of each job, and measures how long a job for a free key waits. Is ready when that job has run
