@@ -5,7 +5,7 @@
 //! | from | to | by |
 //! | --- | --- | --- |
 //! | | waiting, scheduled | `enqueue` |
-//! | scheduled | waiting | any `enqueue` or `lease` after its time |
+//! | scheduled | waiting | `lease`, after its time |
 //! | waiting | running | `lease` |
 //! | running | parked | `park` |
 //! | parked | running | `start`; `settle` treats both states alike |
@@ -21,8 +21,9 @@
 //! Jobs that need the same lock form a *group* and run in the order in which they were enqueued.
 //! Only the first job of a group can be leased, and it stays first until it ends or dies.
 //!
-//! A *scheduled* job is in no group. After its time it is listed as due, and joins its group at the
-//! back. Jobs with the same time keep the order of their enqueueing.
+//! A *scheduled* job is in no group. From its time on, every operation treats it as a due job that
+//! was enqueued at that time, even before a `lease` has moved it. Jobs with the same time keep the
+//! order of their enqueueing.
 //!
 //! A *parked* job waits for its lock in a worker. It is stored and listed as a waiting job, but no
 //! other worker can lease it before its job lease expires.

@@ -347,6 +347,8 @@ macro_rules! conformance {
             scheduling: scheduled_job_is_in_no_group_but_counts
                 scheduled_jobs_join_group_at_their_time_in_order
                 overdue_job_is_listed_as_due_and_dated_from_its_time
+                overdue_job_is_part_of_its_group_before_any_poll
+                later_job_does_not_overtake_overdue_job
                 time_in_past_means_now;
             administration: waiting_job_is_cancelled
                 running_job_is_not_cancelled

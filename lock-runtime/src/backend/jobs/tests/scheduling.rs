@@ -51,10 +51,11 @@ pub(in crate::backend) async fn scheduled_job_is_in_no_group_but_counts(fixture:
 }
 
 pub(in crate::backend) async fn scheduled_jobs_join_group_at_their_time_in_order(fixture: StoreFixture) {
-    let delay = Duration::from_millis(300);
+    let delay = Duration::from_secs(1);
     let mut order = vec![fixture.due("a").await];
     let time = fixture.count().await.now + millis(delay);
-    for _ in 0..8 {
+    // More than one request moves to their groups.
+    for _ in 0..105 {
         order.push(fixture.stored(at("a", time)).await);
     }
     fixture.after(delay).await;
@@ -92,4 +93,30 @@ pub(in crate::backend) async fn time_in_past_means_now(fixture: StoreFixture) {
     let record = fixture.record(id).await;
     assert_eq!((record.state, record.at), (JobState::Due, record.stored));
     assert!(fixture.store.has_unfinished("a", TIMEOUT).await.unwrap());
+}
+
+pub(in crate::backend) async fn overdue_job_is_part_of_its_group_before_any_poll(fixture: StoreFixture) {
+    let equal = || NewJob {
+        digest: Some("equal".to_owned()),
+        ..call("a")
+    };
+    fixture.stored(equal()).await;
+    fixture.stored(after("a", SHORT)).await;
+    let overdue = fixture.stored(after("b", SHORT)).await;
+    fixture.after(2 * SHORT).await;
+    assert!(fixture.store.has_unfinished("b", TIMEOUT).await.unwrap());
+    assert!(!fixture.store.has_unfinished("c", TIMEOUT).await.unwrap());
+    let last = fixture.stored(equal()).await;
+    assert_eq!(fixture.store(&equal()).await, EnqueueReply::Coalesced(last));
+
+    let behind = fixture.due("b").await;
+    fixture.store.cancel(overdue, TIMEOUT).await.unwrap();
+    assert!(leased_ids(&fixture.lease_due(5).await).contains(&behind));
+}
+
+pub(in crate::backend) async fn later_job_does_not_overtake_overdue_job(fixture: StoreFixture) {
+    let overdue = fixture.stored(after("a", SHORT)).await;
+    fixture.after(2 * SHORT).await;
+    fixture.due("a").await;
+    assert_eq!(leased_ids(&fixture.lease_due(5).await), [overdue]);
 }

@@ -24,7 +24,6 @@ const WORKER_STOPPED: &str =
 impl JobTable {
     pub(super) fn lease(&mut self, request: &LeaseJobsRequest, now: u64) -> LeasedJobs {
         let mut reply = LeasedJobs::default();
-        self.admit_scheduled(now);
         self.expire_leases(now, &mut reply.dead);
         let mut supported = request.supported.iter().copied();
         for &token in &request.tokens {

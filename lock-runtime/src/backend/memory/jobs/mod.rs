@@ -68,7 +68,9 @@ impl MemoryJobBackend {
     fn step<'a, T: Send + 'a>(&self, step: impl FnOnce(&mut JobTable, u64) -> T) -> BackendFuture<'a, T> {
         let mut table = self.jobs.table.lock();
         let now = Clock::for_caller().now();
-        let reply = step(&mut table, self.jobs.origin.unix_time(now, Duration::as_millis));
+        let now = self.jobs.origin.unix_time(now, Duration::as_millis);
+        table.admit_scheduled(now);
+        let reply = step(&mut table, now);
         let notifications = std::mem::take(&mut table.notifications);
         drop(table);
         if notifications.jobs_changed {

@@ -10,17 +10,15 @@ use crate::backend::jobs::{FindReply, JobCounts, JobRecord, JobState};
 impl JobTable {
     pub(super) fn count(&self, now: u64) -> JobCounts {
         let due = self.waiting.range(..=(now, Uuid::max())).count();
-        let overdue = self.scheduled.range(..(now + 1, 0)).count();
         let jobs = [
-            due + overdue,
+            due,
             self.waiting.len() - due,
             self.running.len(),
             self.unsupported.len(),
             self.dead.len(),
-            self.scheduled.len() - overdue,
+            self.scheduled.len(),
         ];
         let oldest_due = self.waiting.first().and_then(|(due, _)| now.checked_sub(*due));
-        let oldest_due = oldest_due.max(self.scheduled.keys().next().and_then(|(due, _)| now.checked_sub(*due)));
         JobCounts::new(
             jobs.map(|count| count as u64),
             oldest_due.map(Duration::from_millis),
@@ -32,19 +30,12 @@ impl JobTable {
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let ids: &mut dyn Iterator<Item = &Uuid> = match state {
-            JobState::Due => {
-                let overdue = self.scheduled.range(..(now + 1, 0)).map(|(_, id)| id);
-                &mut self
-                    .waiting
-                    .range(..=(now, Uuid::max()))
-                    .map(|(_, id)| id)
-                    .chain(overdue)
-            }
+            JobState::Due => &mut self.waiting.range(..=(now, Uuid::max())).map(|(_, id)| id),
             JobState::Delayed => &mut self.waiting.range((now + 1, Uuid::nil())..).map(|(_, id)| id),
             JobState::Running => &mut self.running.iter().map(|(_, id)| id),
             JobState::Unsupported => &mut self.unsupported.values(),
             JobState::Dead => &mut self.dead.values().rev(),
-            JobState::Scheduled => &mut self.scheduled.range((now + 1, 0)..).map(|(_, id)| id),
+            JobState::Scheduled => &mut self.scheduled.values(),
         };
         ids.skip(offset)
             .take(limit)
@@ -63,7 +54,7 @@ impl JobTable {
     fn record(&self, id: Uuid, now: u64) -> Option<JobRecord> {
         let job = self.jobs.get(&id)?;
         let (state, at, worker) = match &job.phase {
-            JobPhase::Scheduled | JobPhase::Waiting { .. } if job.due <= now => (JobState::Due, job.due, None),
+            JobPhase::Waiting { .. } if job.due <= now => (JobState::Due, job.due, None),
             JobPhase::Scheduled => (JobState::Scheduled, job.due, None),
             JobPhase::Waiting { .. } => (JobState::Delayed, job.due, None),
             JobPhase::Running { until, worker, .. } => (JobState::Running, *until, Some(worker.clone())),

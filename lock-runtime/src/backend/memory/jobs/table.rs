@@ -123,7 +123,6 @@ impl JobTable {
         if alive >= new.limit {
             return EnqueueReply::Full(alive);
         }
-        self.admit_scheduled(now);
         // `now` is rounded down, and no job may be early.
         let rounding = new.due.after_ms.min(1);
         let due = (now + new.due.after_ms + rounding).max(new.due.at_ms);

@@ -33,9 +33,11 @@ BEGIN
     stored_at, state_at, first_due_at, due_at, delay_ms, attempts, digest)
   VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
     CASE WHEN due > clock THEN 'scheduled' ELSE 'waiting' END,
-    CASE WHEN due = clock THEN distributed_lock.group_name(request->>'namespace',
-      concat(request->>'namespace', request->>'key')) END,
-    distributed_lock.next_position(), request->>'payload', clock, due, due, due,
+    concat(CASE WHEN due > clock THEN 'scheduled ' END, distributed_lock.group_name(
+      request->>'namespace', concat(request->>'namespace', request->>'key'))),
+    CASE WHEN due > clock THEN distributed_lock.epoch_us(due)
+      ELSE distributed_lock.next_position() END,
+    request->>'payload', clock, due, due, due,
     (request->'delay_ms')::bigint, (request->'attempts')::bigint, request->>'digest');
 END $$;
 
@@ -49,15 +51,26 @@ BEGIN
     scheduled = namespace.scheduled + excluded.scheduled;
 END $$;
 
+-- Returns the position of the group's first scheduled job behind `after` whose time has come.
+CREATE OR REPLACE FUNCTION distributed_lock.first_overdue(of_group text, after bigint = 0)
+RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  clock bigint := epoch_us(clock_timestamp());
+BEGIN
+  RETURN (SELECT position FROM job WHERE job_group = 'scheduled ' || of_group AND NOT is_first
+    AND position > after AND position <= clock ORDER BY is_first DESC, position LIMIT 1);
+END $$;
+
 -- Makes the group's oldest job the next to run (`is_first`). Returns false if the group is empty or
 -- already has a next job. The job goes behind those of other groups, so that a long group delays
--- none of them.
+-- none of them. If an overdue job comes before it, `admit_scheduled` calls this again.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, clock timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET is_first = true, ready_at = clock
   WHERE id = (SELECT CASE WHEN NOT is_first THEN id END FROM job
-    WHERE job_group = of_group ORDER BY is_first DESC, position LIMIT 1);
+    WHERE job_group = of_group ORDER BY is_first DESC, position, stored_at LIMIT 1)
+    AND position <= coalesce(first_overdue(of_group), position);
   RETURN FOUND;
 END $$;
 
@@ -76,7 +89,7 @@ BEGIN
     -- The workers sleep until the earliest time that they know.
     must_notify := (SELECT id = job_id OR is_new FROM job
       WHERE namespace = admitted.namespace AND state = 'scheduled'
-      ORDER BY state_at, position LIMIT 1);
+      ORDER BY state_at, position, stored_at LIMIT 1);
   ELSE
     must_notify := promote(admitted.job_group, clock);
   END IF;
@@ -117,7 +130,7 @@ BEGIN
     PERFORM add_to_count(j.namespace, j.state, -1);
   END IF;
   PERFORM notify('job ' || j.id);
-  RETURN promote(j.job_group, clock_timestamp());
+  RETURN promote(group_name(j.namespace, j.namespace || j.key), clock_timestamp());
 END $$;
 
 -- Schedules the job's next attempt for `due`. The job stays first in its group.
@@ -128,13 +141,14 @@ BEGIN
     error = j.error WHERE id = j.id;
 END $$;
 
--- Adds a dead or scheduled job to the end of its group.
+-- Adds a job to its group: a dead one at the end, a scheduled one where the end was at its time.
 CREATE OR REPLACE FUNCTION distributed_lock.append(job_id uuid, due timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET state = 'waiting', state_at = due, due_at = due,
     job_group = group_name(namespace, namespace || key),
-    position = next_position(), tried = 0, stalls = 0, cause = NULL, error = NULL
+    position = CASE state WHEN 'dead' THEN next_position() ELSE position END,
+    tried = 0, stalls = 0, cause = NULL, error = NULL
   WHERE id = job_id;
   PERFORM admit(job_id, due);
 END $$;
@@ -148,7 +162,7 @@ BEGIN
   FOR j IN
     SELECT id, is_new, due_at FROM job WHERE namespace = queue AND state = 'scheduled'
       AND state_at <= clock AND is_free(tableoid, ctid, xmax)
-    ORDER BY state_at, position LIMIT 100
+    ORDER BY state_at, position, stored_at LIMIT 100
   LOOP
     IF NOT j.is_new THEN
       PERFORM add_to_count(queue, 'scheduled', -1);
@@ -435,10 +449,10 @@ BEGIN
       AND state = CASE WHEN wanted IN ('due', 'delayed') THEN 'waiting' ELSE wanted END
       AND state_at > CASE WHEN wanted IN ('delayed', 'scheduled') THEN clock ELSE '-infinity' END
       AND state_at <= CASE wanted WHEN 'due' THEN clock ELSE 'infinity' END
-      ORDER BY state_at, position)
+      ORDER BY state_at, position, stored_at)
     UNION ALL
     (SELECT * FROM job WHERE wanted = 'due' AND namespace = queue AND state = 'scheduled'
-      AND state_at <= clock ORDER BY state_at, position)
+      AND state_at <= clock ORDER BY state_at, position, stored_at)
     OFFSET (request->'offset')::bigint LIMIT (request->'limit')::bigint
   LOOP
     page := page || describe_job(j, clock);
@@ -456,13 +470,14 @@ RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   RETURN jsonb_build_array((SELECT count(*) FROM job WHERE job_group = of_group),
     ARRAY(SELECT describe_job(j, clock) FROM job j WHERE job_group = of_group
-      ORDER BY is_first DESC, position LIMIT max_count));
+      ORDER BY is_first DESC, position, stored_at LIMIT max_count));
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   queue text := request->>'namespace';
+  its_group text := group_name(queue, queue || (request->>'key'));
   -- `j` is the requested job. If that job has ended, `j` is NULL and `outcome` says how it ended.
   j distributed_lock.job;
   outcome text;
@@ -479,9 +494,9 @@ BEGIN
   CASE request->>'do'
   WHEN 'enqueue' THEN
     IF j.id IS NULL AND outcome IS NULL AND request->>'digest' IS NOT NULL THEN
-      SELECT * INTO j FROM (SELECT * FROM job
-        WHERE job_group = group_name(queue, queue || (request->>'key'))
-        ORDER BY is_first, position DESC LIMIT 1) last WHERE digest = request->>'digest';
+      SELECT * INTO j FROM (SELECT * FROM job WHERE job_group = its_group
+        ORDER BY is_first, position DESC LIMIT 1) last
+      WHERE digest = request->>'digest' AND first_overdue(job_group, position) IS NULL;
     END IF;
     IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
       -- An earlier request enqueued this job, but the standby may not have it yet. Make a no-op
@@ -493,12 +508,11 @@ BEGIN
     IF total >= (request->'limit')::numeric THEN
       RETURN to_jsonb(total);
     END IF;
-    PERFORM admit_scheduled(queue, clock);
     CALL enqueue(request::text);
     PERFORM admit((request->>'id')::uuid, clock);
   WHEN 'has_unfinished' THEN
-    RETURN to_jsonb(EXISTS (SELECT FROM job
-      WHERE job_group = group_name(queue, queue || (request->>'key'))));
+    RETURN to_jsonb(EXISTS (SELECT FROM job WHERE job_group = its_group)
+      OR first_overdue(its_group) IS NOT NULL);
   WHEN 'lease' THEN RETURN lease_jobs(request, queue, clock);
   WHEN 'extend' THEN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
@@ -531,8 +545,7 @@ BEGIN
   WHEN 'count' THEN RETURN count_jobs(queue, clock);
   WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
   WHEN 'list_group' THEN
-    RETURN list_group(group_name(queue, queue || (request->>'key')), (request->'limit')::bigint,
-      clock);
+    RETURN list_group(its_group, (request->'limit')::bigint, clock);
   WHEN 'find' THEN
     RETURN CASE WHEN j.id IS NULL THEN to_jsonb(outcome) ELSE describe_job(j, clock) END;
   WHEN 'cancel', 'withdraw' THEN

@@ -92,8 +92,9 @@ BEGIN
       id uuid PRIMARY KEY,
       namespace text COLLATE "C" NOT NULL,
       key text NOT NULL,
-      -- The jobs that need the same lock form a group, and run in `position` order. A scheduled or
-      -- dead job has no group (NULL).
+      -- The jobs that need the same lock form a group, and run in `position` order. A dead job has
+      -- no group (NULL). A scheduled job has 'scheduled ' before its group, and its time as its
+      -- position; `stored_at` orders those with the same time.
       job_group text COLLATE "C",
       position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
@@ -124,8 +125,8 @@ BEGIN
       -- The number of expired job leases that have used no attempt.
       stalls bigint NOT NULL DEFAULT 0
     ) WITH (vacuum_truncate = false);
-    CREATE INDEX ON distributed_lock.job (job_group, is_first DESC, position);
-    CREATE INDEX ON distributed_lock.job (namespace, state, state_at, position);
+    CREATE INDEX ON distributed_lock.job (job_group, is_first DESC, position, stored_at);
+    CREATE INDEX ON distributed_lock.job (namespace, state, state_at, position, stored_at);
     CREATE INDEX ON distributed_lock.job (namespace, ready_at, position) WHERE ready_at IS NOT NULL;
     CREATE INDEX ON distributed_lock.job (namespace, first_due_at) WHERE is_new;
     CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;

@@ -5,7 +5,8 @@ local id, group, digest = ARGV[1], ARGV[2], ARGV[9]
 if redis.call('HGET', JOBS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
 end
-local last = digest and redis.call('HGET', GROUPS, group)
+local overdue = first_overdue(group)
+local last = digest and not overdue and redis.call('HGET', GROUPS, group)
 if last and read(last).digest == digest then
   return {2, last}
 end
@@ -35,14 +36,19 @@ local record = {
   attempts = tonumber(ARGV[5]),
   tried = 0,
 }
-local must_notify = admit_scheduled()
-if record.due > now then
-  record.first_due, record.scheduled = record.due, string.format('%s%06d', clock[1], clock[2])
+local must_notify, admitted = false, 0
+while overdue and admitted < MAX_ADMITTED do
+  must_notify = admit(overdue) or must_notify
+  overdue, admitted = first_overdue(group), admitted + 1
+end
+-- If the group has still more overdue jobs, this one joins it after them.
+if record.due > now or overdue then
+  record.first_due = record.due
+  record.scheduled = string.format('%014.0f-%s%06d %s', record.due, clock[1], clock[2], id)
   write(id, record)
-  local member = scheduled_member(id, record)
-  redis.call('ZADD', SCHEDULED, record.due, member)
+  schedule(record)
   -- The workers sleep until the earliest time that they know.
-  must_notify = must_notify or redis.call('ZRANGE', SCHEDULED, 0, 0)[1] == member
+  must_notify = must_notify or redis.call('ZRANGE', SCHEDULED, 0, 0)[1] == record.scheduled
 else
   must_notify = append(id, record) or must_notify
 end

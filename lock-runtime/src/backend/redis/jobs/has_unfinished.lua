@@ -1,3 +1,2 @@
--- Returns the id of the last unfinished job in the group ARGV[1] (the jobs that need the same
--- lock), or nil if the group has none.
-return redis.pcall('HGET', GROUPS, ARGV[1])
+-- Returns nil unless the group ARGV[1] (the jobs that need the same lock) has an unfinished job.
+return redis.pcall('HGET', GROUPS, ARGV[1]) or first_overdue(ARGV[1])

@@ -32,7 +32,11 @@ if refusal then
   return refusal
 end
 
-local must_notify = admit_scheduled()
+local must_notify = false
+local overdue = redis.call('ZRANGEBYSCORE', SCHEDULED, '-inf', now, 'LIMIT', 0, MAX_ADMITTED)
+for _, member in ipairs(overdue) do
+  must_notify = admit(member) or must_notify
+end
 
 local dead = {}
 local function report_dead(id, record)

@@ -10,7 +10,7 @@
 --   - digest: with `coalesce`, a hash of the call, until the job first starts
 --   - stalls: number of leases that expired without using an attempt
 --   - first_due: the time for which the job was scheduled, if any
---   - if scheduled: scheduled, the time of its enqueueing in microseconds, as text
+--   - if scheduled: scheduled, its member in the two sets of scheduled jobs
 --   - if running: token, worker, lease (ms), started
 --   - if parked: parked, with the token, worker and lease. The job is indexed as a waiting job.
 --   - if dead: cause, died (time)
@@ -30,8 +30,9 @@
 -- - `unsupported` (zset): id -> position, a unique time in microseconds at which the job became
 --   unsupported
 -- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
--- - `scheduled` (zset): `record.scheduled` .. ' ' .. id -> due time. The prefix orders the jobs
---   that have the same time.
+-- - `scheduled` (zset): '<due time>-<time of enqueueing> <id>' -> due time. The times have a fixed
+--   width, so they order the members that have the same score.
+-- - `scheduled_groups` (zset): the same member -> hash of the job's group
 --
 -- The prelude removes the first two arguments, so each script numbers its own from 1:
 -- - the workers' channel. With ':' .. id appended, it announces the end of that job.
@@ -42,13 +43,15 @@
 -- fail, in which case the script returns that error.
 local JOBS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
-local UNSUPPORTED, WORKERS, SCHEDULED = KEYS[11], KEYS[12], KEYS[13]
+local UNSUPPORTED, WORKERS, SCHEDULED, SCHEDULED_GROUPS = KEYS[11], KEYS[12], KEYS[13], KEYS[14]
 local CHANNEL = table.remove(ARGV, 1)
 local ENDED_MEMORY = tonumber(table.remove(ARGV, 1))
 -- How long to remember a request's outcome, in ms, so that a retry gets the same reply.
 local LEASE_MEMORY = 60000
 -- A script adds no more jobs to its reply once their payloads total this many bytes.
 local MAX_REPLY_BYTES = 8 * 1024 * 1024
+-- A script blocks the server, so it moves only this many scheduled jobs to their groups.
+local MAX_ADMITTED = 100
 
 local clock = redis.call('TIME')
 local now_exactly = clock[1] * 1000 + clock[2] / 1000
@@ -149,8 +152,29 @@ local function append(id, record)
   return not last
 end
 
-local function scheduled_member(id, record)
-  return record.scheduled .. ' ' .. id
+-- Returns 52 bits, which fit in a score. After a collision, a call may needlessly become a job.
+local function group_hash(group)
+  local hash = redis.sha1hex(group)
+  local high, low = tonumber(string.sub(hash, 1, 6), 16), tonumber(string.sub(hash, 7, 13), 16)
+  return string.format('%.0f', high * 2 ^ 28 + low)
+end
+
+local function schedule(record)
+  redis.call('ZADD', SCHEDULED, record.due, record.scheduled)
+  redis.call('ZADD', SCHEDULED_GROUPS, group_hash(record.group), record.scheduled)
+end
+
+local function unschedule(record)
+  redis.call('ZREM', SCHEDULED, record.scheduled)
+  redis.call('ZREM', SCHEDULED_GROUPS, record.scheduled)
+  record.scheduled = nil
+end
+
+-- Returns the member of the group's earliest scheduled job, if its time has come.
+local function first_overdue(group)
+  local hash = group_hash(group)
+  local member = redis.pcall('ZRANGEBYSCORE', SCHEDULED_GROUPS, hash, hash, 'LIMIT', 0, 1)[1]
+  return member and tonumber(string.match(member, '%d+')) <= now and member
 end
 
 -- Returns the job id in a member of any sorted set.
@@ -158,18 +182,12 @@ local function id_of(member)
   return string.sub(member, (string.find(member, ' ', 1, true) or 0) + 1)
 end
 
--- Lets the scheduled jobs that are due join their groups: at most 100, because the script blocks
--- the server. Returns true if one of them can be leased now.
-local function admit_scheduled()
-  local has_due = false
-  for _, member in ipairs(redis.call('ZRANGEBYSCORE', SCHEDULED, '-inf', now, 'LIMIT', 0, 100)) do
-    local id = id_of(member)
-    local record = read(id)
-    redis.call('ZREM', SCHEDULED, member)
-    record.scheduled = nil
-    has_due = append(id, record) or has_due
-  end
-  return has_due
+-- Moves a scheduled job to the end of its group. Returns true if it can be leased now.
+local function admit(member)
+  local id = id_of(member)
+  local record = read(id)
+  unschedule(record)
+  return append(id, record)
 end
 
 -- Ends a job lease. For a minute, `LEASES` remembers how it ended, as in '=done'. If the worker
@@ -216,8 +234,7 @@ local function leave(id, record, how)
     return false
   end
   if record.scheduled then
-    redis.call('ZREM', SCHEDULED, scheduled_member(id, record))
-    record.scheduled = nil
+    unschedule(record)
     return false
   end
   local was_first = redis.call('ZREM', HEADS, id) == 1 or redis.call('ZREM', UNSUPPORTED, id) == 1

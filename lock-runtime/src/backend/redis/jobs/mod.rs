@@ -36,7 +36,7 @@ use crate::background::runtime::RuntimeRef;
 use crate::key::RESERVED_PREFIX;
 
 /// The names of the scripts' `KEYS`, in the order in which `lib.lua` reads them.
-const KEYS: [&str; 13] = [
+const KEYS: [&str; 14] = [
     "jobs",
     "payloads",
     "groups",
@@ -50,6 +50,7 @@ const KEYS: [&str; 13] = [
     "unsupported",
     "workers",
     "scheduled",
+    "scheduled_groups",
 ];
 /// Caps the numbers that are passed to scripts, because Lua cannot represent larger integers
 /// exactly.

@@ -37,6 +37,7 @@ local function is_damaged()
   return jobs ~= payloads or jobs ~= unfinished + dead + scheduled
     or groups ~= heads + running + unsupported
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
+    or scheduled ~= (size('ZCARD', SCHEDULED_GROUPS) or scheduled)
 end
 
 -- Returns the total number of entries in all keys. Nothing else writes during a repair, so if the
@@ -119,7 +120,7 @@ local function phases(progress)
       return
     end
     if record.scheduled then
-      redis.call('ZADD', SCHEDULED, record.due, scheduled_member(id, record))
+      schedule(record)
       return
     end
     local before = record.previous and read(record.previous)
@@ -173,7 +174,7 @@ local function phases(progress)
     {scan = 'ZSCAN', key = SCHEDULED, visit = bury},
     {
       scan = 'HSCAN', key = LEASES, visit = check_lease, needs_values = true,
-      then_delete = {GROUPS, NEXTS, PENDING, HEADS, SCHEDULED}
+      then_delete = {GROUPS, NEXTS, PENDING, HEADS, SCHEDULED, SCHEDULED_GROUPS}
     },
     {scan = 'HSCAN', key = JOBS, visit = index},
     {scan = 'HSCAN', key = JOBS, visit = index_last},

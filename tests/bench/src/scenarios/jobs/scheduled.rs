@@ -75,11 +75,14 @@ fn copy_on_redis(server: &RedisServer, copies: u32) -> Result<()> {
     let keys = server.keys();
     let queue = keys.iter().find_map(|key| key.strip_suffix(":scheduled"));
     let queue = queue.context("Redis has no key for scheduled jobs")?;
-    let [jobs, payloads, scheduled] = ["jobs", "payloads", "scheduled"].map(|name| format!("{queue}:{name}"));
+    let [jobs, payloads, scheduled, groups] =
+        ["jobs", "payloads", "scheduled", "scheduled_groups"].map(|name| format!("{queue}:{name}"));
     let script = include_str!("copy_job.lua");
     for first in (1..=copies).step_by(COPIES_PER_SCRIPT as usize) {
         let [first, last] = [first, copies.min(first + COPIES_PER_SCRIPT - 1)].map(|number| number.to_string());
-        server.cli(&["EVAL", script, "3", &jobs, &payloads, &scheduled, &first, &last]);
+        server.cli(&[
+            "EVAL", script, "4", &jobs, &payloads, &scheduled, &groups, &first, &last,
+        ]);
     }
     Ok(())
 }
@@ -87,9 +90,9 @@ fn copy_on_redis(server: &RedisServer, copies: u32) -> Result<()> {
 fn copy_on_postgres(server: &PostgresServer, copies: u32) {
     server.sql(&format!(
         "INSERT INTO distributed_lock.job (id, namespace, key, state, is_new, position, payload, stored_at,
-           state_at, first_due_at, due_at, delay_ms, attempts)
-         SELECT id_of_copy, namespace, 'timed:' || n, state, is_new, position + n, payload, stored_at,
-           due, due, due, delay_ms, attempts
+           state_at, first_due_at, due_at, delay_ms, attempts, job_group)
+         SELECT id_of_copy, namespace, 'timed:' || n, state, is_new, position + n * 1000, payload, stored_at,
+           due, due, due, delay_ms, attempts, rtrim(job_group, '0') || n
          FROM distributed_lock.job, generate_series(1, {copies}) n,
            LATERAL (SELECT md5(n::text)::uuid id_of_copy, due_at + n * interval '1 ms' due) copy;
          UPDATE distributed_lock.namespace SET scheduled = scheduled + {copies}"

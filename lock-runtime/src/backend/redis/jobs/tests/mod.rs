@@ -546,6 +546,7 @@ async fn repair_task_does_not_keep_manager_runtime_alive() {
 async fn scheduled_job_survives_eviction_or_becomes_dead_letter() {
     for (name, state) in [
         ("scheduled", JobState::Scheduled),
+        ("scheduled_groups", JobState::Scheduled),
         ("groups", JobState::Scheduled),
         ("jobs", JobState::Dead),
         ("payloads", JobState::Dead),
