@@ -9,7 +9,6 @@ use crate::syntax::plain;
 use crate::tokens::{Private, constant, function_path, group, located, mixed, mixed_site};
 use proc_macro2::{Delimiter, Literal, TokenStream};
 use quote::{ToTokens, format_ident, quote_spanned};
-use syn::TypePath;
 
 /// Generates the items that register the function for workers:
 ///
@@ -56,7 +55,12 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
         }
         None => function_path(name),
     };
-    let self_type = queue.receiver.as_ref().map(self_type);
+    // A macro cannot tell whether the `T` of `Orders<T>` is a parameter of the `impl`. If it is, the
+    // alias lets the compiler report that only once.
+    let self_type = queue
+        .receiver
+        .as_ref()
+        .map(|ty| quote_spanned!(mixed_site()=> type __DistributedLockSelf = #ty;));
     let method = queue.receiver.as_ref().map(|_| {
         quote_spanned! {mixed_site()=>
             .method(|| [
@@ -80,19 +84,6 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
         )#method #coalesce #formerly;
         #run_function
         #private::queue::submit! { &__DISTRIBUTED_LOCK_FUNCTION }
-    }
-}
-
-/// Generates an alias for the type of `self`.
-///
-/// A macro cannot tell whether the `T` of `Orders<T>` is a parameter of the `impl`. If it is, the
-/// compiler reports one error here, and prints the name of the inner macro.
-fn self_type(ty: &TypePath) -> TokenStream {
-    quote_spanned! {located(ty)=>
-        macro_rules! on_conflict_queue_needs_an_impl_without_generic_parameters {
-            () => { #ty };
-        }
-        type __DistributedLockSelf = on_conflict_queue_needs_an_impl_without_generic_parameters!();
     }
 }
 
@@ -248,7 +239,7 @@ pub(crate) fn enter(private: &Private<'_>, queue: &QueuePlan, future: &TokenStre
     let retry_if = queue.retry_if.as_ref().map(|predicate| {
         let span = located(predicate);
         let private = private.at(span);
-        quote_spanned!(span=> #private::queue::JobCall::retry_if(&__call, &__ended, #predicate);)
+        quote_spanned!(span=> #private::queue::JobCall::retry_if(&__call, &__ended, #predicate).await;)
     });
     quote_spanned! {mixed_site()=>
         __ended = match #private::queue::JobCall::enter(&mut __call).await {

@@ -105,8 +105,8 @@ fn receiver_type(receiver: &Receiver) -> syn::Result<TypePath> {
         _ => shared,
     };
     let message = format!(
-        "{QUEUE} {problem}: write `self: &YourType`. A job runs on the value that its worker gets with \
-         `.state(…)`, so whatever tells instances apart must be a parameter"
+        "{QUEUE} {problem}: write `self: &YourType`, in an `impl` without generic parameters. A job runs on the \
+         value that its worker gets with `.state(…)`, so whatever tells instances apart must be a parameter"
     );
     Err(syn::Error::new_spanned(receiver, message))
 }

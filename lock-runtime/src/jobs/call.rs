@@ -167,15 +167,24 @@ impl<R> JobCall<R> {
         outcome
     }
 
-    /// Applies the option `retry_if` to the error of a job's body.
-    pub fn retry_if(&self, ended: &BodyOutcome<R>, is_transient: fn(&R::Error) -> bool)
+    /// Applies the option `retry_if` to the error of a job's body. The future borrows nothing, so
+    /// that the output need not be `Sync`.
+    pub fn retry_if(
+        &self,
+        ended: &BodyOutcome<R>,
+        is_transient: fn(&R::Error) -> bool,
+    ) -> impl Future<Output = ()> + use<R>
     where
         R: Fallible,
     {
-        if let (Some(job), BodyOutcome::Finished(output)) = (&self.job, ended)
-            && output.error().is_some_and(|error| !is_transient(error))
-        {
-            job.runner().record_permanent_error();
+        let failed_for_good = self.job.clone().filter(|_| match ended {
+            BodyOutcome::Finished(output) => output.error().is_some_and(|error| !is_transient(error)),
+            BodyOutcome::Lost { .. } | BodyOutcome::Refused(_) => false,
+        });
+        async {
+            if let Some(job) = failed_for_good {
+                job.runner().record_permanent_error().await;
+            }
         }
     }
 

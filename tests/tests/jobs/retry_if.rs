@@ -1,11 +1,11 @@
 //! `retry_if`: errors that no retry can cure.
 
 use lock_runtime::jobs::FailureReason;
-use lock_runtime::{LockError, LockManager, current, distributed_lock};
+use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::each_backend;
 
 use crate::functions::ship_no_retry;
-use crate::support::{Action, Shop, fail, until_dead, until_done};
+use crate::support::{Action, Shop, ShopError, WorkerTask, fail, until_dead, until_done};
 
 #[tokio::test]
 async fn permanent_error_is_dead_letter_at_once_and_key_goes_on() {
@@ -25,18 +25,19 @@ async fn permanent_error_is_dead_letter_at_once_and_key_goes_on() {
     .await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn error_after_lost_lease_is_retried() {
-    #[distributed_lock(
-        key = "slow", on_conflict = "queue", max_hold = "1s", on_lost = "continue", attempts = 2, retry_if = |_| false
-    )]
-    async fn slow() -> Result<(), LockError> {
-        let lease = current().unwrap();
-        lease.lost().await;
-        lease.ensure_held()
+#[tokio::test]
+async fn error_after_unnoticed_loss_of_lease_is_retried() {
+    #[distributed_lock(key = "fenced", on_conflict = "queue", retry_delay = "1ms", attempts = 2, retry_if = |_| false)]
+    async fn write(#[state] operator: &LockManager) -> Result<(), ShopError> {
+        operator.force_release("fenced").await?;
+        Err(ShopError::Refused("stale fencing token".to_owned()))
     }
-    let locks = LockManager::in_memory();
-    let ticket = locks.queue().enqueue(slow()).await.unwrap();
-    locks.worker().run_until(locks.queue().wait(ticket)).await.unwrap();
-    assert_eq!(until_dead(&locks, ticket).await.attempts_made(), 2);
+    each_backend(async |fixture| {
+        let (locks, operator) = (fixture.manager(), fixture.another_manager());
+        let ticket = locks.queue().enqueue(write(operator)).await.unwrap();
+        let worker = WorkerTask::start(locks.worker().state(operator.clone()));
+        assert_eq!(until_dead(locks, ticket).await.attempts_made(), 2);
+        worker.stop().await;
+    })
+    .await;
 }

@@ -55,7 +55,7 @@ pub(crate) trait Runner: Send + Sync {
     fn record_success(&self);
 
     /// Records that `retry_if` has refused the error of the body.
-    fn record_permanent_error(&self);
+    fn record_permanent_error(&self) -> BoxFuture<'_, ()>;
 }
 
 #[derive(Debug)]

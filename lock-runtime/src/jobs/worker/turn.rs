@@ -169,10 +169,16 @@ impl Runner for Turn {
         self.lease.record_success();
     }
 
-    fn record_permanent_error(&self) {
-        // A lost lease may be the cause of any error, and is always retried.
-        let is_held = self.lock.get().is_some_and(Lease::is_held);
-        self.has_permanent_error.store(is_held, Ordering::Relaxed);
+    fn record_permanent_error(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            // A lost lease is always retried. The body may have met the loss before any renewal, as
+            // a refused fencing token or tie.
+            if let Some(lock) = self.lock.get()
+                && lock.extend().await.is_ok()
+            {
+                self.has_permanent_error.store(true, Ordering::Relaxed);
+            }
+        })
     }
 }
 

@@ -7,6 +7,7 @@ struct Orders {
 impl Orders {
     #[distributed_lock(key = "order:<id>", on_conflict = "queue")]
     async fn ship(&mut self, id: u64) -> Result<(), LockError> {
+        let _ = id;
         Ok(())
     }
 }

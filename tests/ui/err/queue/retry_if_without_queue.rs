@@ -2,6 +2,7 @@ use lock_runtime::{LockError, distributed_lock};
 
 #[distributed_lock(key = "order:<id>", on_conflict = "retry", retry_if = LockError::is_lost)]
 async fn ship(id: u64) -> Result<(), LockError> {
+    let _ = id;
     Ok(())
 }
 

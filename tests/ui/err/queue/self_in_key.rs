@@ -7,6 +7,7 @@ struct Orders {
 impl Orders {
     #[distributed_lock(key = "order:<self.tenant>:<id>", on_conflict = "queue")]
     async fn ship(self: &Orders, id: u64) -> Result<(), LockError> {
+        let _ = id;
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! errors: 6
+//! errors: 5
 
 use lock_runtime::{LockError, distributed_lock};
 
