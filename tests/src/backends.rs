@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use lock_runtime::store::LockStore;
 use lock_runtime::{LockManager, LockManagerBuilder};
 use lock_test_postgres::TestDatabase;
 
@@ -18,6 +19,7 @@ pub const BACKENDS: &str = "LOCK_TESTS_BACKENDS";
 pub struct Fixture {
     name: &'static str,
     url: String,
+    builder: LockManagerBuilder,
     managers: [LockManager; 2],
     // Declared after the managers, which still send requests when they are dropped.
     servers: Servers,
@@ -49,10 +51,10 @@ impl Fixture {
 
     /// A builder for one more manager on the same locks.
     pub fn builder(&self) -> LockManagerBuilder {
-        LockManager::builder().url(&self.url)
+        self.builder.clone()
     }
 
-    /// The URL of the backend.
+    /// The URL of the backend. A store has none.
     pub fn url(&self) -> &str {
         &self.url
     }
@@ -102,6 +104,26 @@ impl Fixture {
         Fixture::on_database("pgbouncer", TestDatabase::pooled()).await
     }
 
+    /// A fixture on a store. Each call of `connect` returns a new client.
+    pub async fn on_store<S: LockStore>(name: &'static str, connect: impl AsyncFn() -> S) -> Fixture {
+        let builder = async || LockManager::builder().store(connect().await);
+        let manager = async |owner: &str| {
+            builder()
+                .await
+                .owner(owner)
+                .connect()
+                .await
+                .expect("the options are valid")
+        };
+        Fixture {
+            name,
+            url: String::new(),
+            builder: builder().await,
+            managers: [manager("one").await, manager("two").await],
+            servers: Servers::None,
+        }
+    }
+
     /// The PostgreSQL database behind it, if there is one.
     pub fn database(&self) -> Option<&TestDatabase> {
         match &self.servers {
@@ -125,6 +147,7 @@ impl Fixture {
         let managers = [manager("one").await, manager("two").await];
         Fixture {
             name,
+            builder: LockManager::builder().url(&url),
             url,
             managers,
             servers,

@@ -9,6 +9,7 @@ use crate::background::retry::retry;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
 use crate::key::Key;
+use crate::store::OptionalMethod;
 
 /// An attempt that begins this close to its deadline may have too little time for a reply.
 const LAST_ATTEMPTS: Duration = Duration::from_millis(1_500);
@@ -68,14 +69,17 @@ impl BackendError {
     }
 
     pub(crate) fn into_lock_error(self, key: &Key) -> LockError {
-        match self.kind {
-            BackendErrorKind::WrongType => LockError::WrongType { key: key.clone() },
-            BackendErrorKind::Unsupported => LockError::Unsupported {
-                key: Some(key.clone()),
-                option: "`inspect` and `force_release`",
-                backends: "a `LockStore` that implements `inspect`",
-            },
-            _ => LockError::backend(Some(key.clone()), self.reason, self.source),
+        self.into_lock_error_for(Some(key.clone()))
+    }
+
+    pub(crate) fn into_lock_error_for(self, key: Option<Key>) -> LockError {
+        match (self.kind, key) {
+            (BackendErrorKind::WrongType, Some(key)) => LockError::WrongType { key },
+            (BackendErrorKind::Unsupported(method), key) => {
+                let (option, backends) = method.feature_and_stores();
+                LockError::Unsupported { key, option, backends }
+            }
+            (_, key) => LockError::backend(key, self.reason, self.source),
         }
     }
 }
@@ -98,13 +102,13 @@ pub(crate) enum BackendErrorKind {
     /// The lock's Redis key holds another data type, such as a list.
     WrongType,
     /// A `LockStore` lacks the optional method for this operation.
-    Unsupported,
+    Unsupported(OptionalMethod),
 }
 
 impl BackendErrorKind {
     /// Returns true if a retry would also fail.
     pub(crate) const fn is_final(self) -> bool {
-        matches!(self, Self::Permanent | Self::WrongType | Self::Unsupported)
+        matches!(self, Self::Permanent | Self::WrongType | Self::Unsupported(_))
     }
 }
 

@@ -28,9 +28,9 @@ pub(crate) trait ResultBackend: Send + Sync {
     }
 
     /// Returns the time until the cached result for the lock `name` expires, or `None` if there is
-    /// no result. Only the CLI needs this method, so the in-memory backend keeps the default.
+    /// no result. Only the CLI needs this method. The default stands for "unknown".
     #[cfg(feature = "__admin")]
     fn remaining<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
-        Box::pin(std::future::ready(Ok(None)))
+        Box::pin(std::future::ready(Ok(Some(Duration::MAX))))
     }
 }

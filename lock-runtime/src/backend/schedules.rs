@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::BackendFuture;
 
-/// The server's time, and a record.
-pub(crate) type TimedRecord = (u64, Option<Record>);
+/// The server's time, and the records in the order of [`RecordKind::ALL`].
+pub(crate) type TimedRecords = (u64, [Option<Record>; 3]);
 
 /// Keeps one record of each kind for a periodic job, under the name of the job's lock. Times are
 /// milliseconds since 1970, by the server's clock.
 pub(crate) trait ScheduleBackend: Send + Sync {
-    fn read<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord>;
+    fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords>;
 
     /// Replaces the record, unless the stored record has a larger number. A late or repeated write
     /// is therefore harmless.
@@ -20,6 +20,18 @@ pub(crate) trait ScheduleBackend: Send + Sync {
     /// true if there was one.
     #[cfg(feature = "once")]
     fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool>;
+}
+
+/// Reads the records with concurrent requests, each of which also returns the server's time.
+#[cfg(any(feature = "redis", feature = "postgres"))]
+pub(super) async fn read_each<F>(read: impl Fn(RecordKind) -> F) -> super::BackendResult<TimedRecords>
+where
+    F: Future<Output = super::BackendResult<(u64, Option<Record>)>>,
+{
+    let [definition, success, attempt] = RecordKind::ALL.map(read);
+    let ((_, definition), (_, success), (now_ms, attempt)) =
+        futures_util::future::try_join3(definition, success, attempt).await?;
+    Ok((now_ms, [definition, success, attempt]))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -36,7 +48,6 @@ pub(crate) enum RecordKind {
 impl RecordKind {
     pub(crate) const ALL: [Self; 3] = [Self::Definition, Self::Success, Self::Attempt];
 
-    #[cfg(any(feature = "redis", feature = "postgres"))]
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Definition => "schedule",
@@ -51,10 +62,6 @@ pub(crate) struct NewRecord {
     pub(crate) number: u64,
     pub(crate) text: String,
     /// How long the server keeps the record.
-    #[cfg_attr(
-        not(any(feature = "redis", feature = "postgres")),
-        expect(dead_code, reason = "memory keeps it")
-    )]
     pub(crate) retention_ms: u64,
 }
 
@@ -67,7 +74,6 @@ pub(crate) struct Record {
 
 impl Record {
     /// Parses the stored form, `<number> <written_ms> <text>`.
-    #[cfg(any(feature = "redis", feature = "postgres"))]
     pub(crate) fn parse(record: &str) -> Option<Self> {
         let mut fields = record.splitn(3, ' ');
         Some(Self {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lock_runtime::Fence;
-use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
+use lock_runtime::store::{LockRecord, LockStore, Ownership, Page, StoreError};
 use rusqlite::{Connection, ErrorCode, OptionalExtension, Transaction, TransactionBehavior};
 use tokio::sync::Mutex;
 
@@ -19,13 +19,15 @@ const SCHEMA: &str = "
         token      TEXT NOT NULL,
         expires_at REAL NOT NULL -- Unix seconds
     );
-    CREATE INDEX IF NOT EXISTS locks_by_expiry ON locks (expires_at);";
+    CREATE INDEX IF NOT EXISTS locks_by_expiry ON locks (expires_at);
+    CREATE TABLE IF NOT EXISTS lock_values (key TEXT PRIMARY KEY, value TEXT NOT NULL, expires_at REAL NOT NULL);
+    CREATE INDEX IF NOT EXISTS lock_values_by_expiry ON lock_values (expires_at);";
 
-/// Locks in the table `locks` of a SQLite database.
+/// Locks in a SQLite database. It needs no `now`, because all its processes have the same clock.
 pub struct SqliteStore(Arc<Mutex<Connection>>);
 
 impl SqliteStore {
-    /// Opens the database, and creates the table if it is missing.
+    /// Opens the database, and creates the tables if they are missing.
     pub fn open(path: impl AsRef<Path>) -> rusqlite::Result<Self> {
         let connection = Connection::open(path)?;
         // Retry often. SQLite's default handler sleeps up to 100 ms, so other processes could
@@ -38,7 +40,7 @@ impl SqliteStore {
         Ok(Self(Arc::new(Mutex::new(connection))))
     }
 
-    /// Runs `work` atomically, after deleting the locks that have expired.
+    /// Runs `work` atomically, after deleting the locks and values that have expired.
     async fn transaction<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T> + Send + 'static,
@@ -47,7 +49,8 @@ impl SqliteStore {
         let task = tokio::task::spawn_blocking(move || {
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             tx.execute("DELETE FROM locks WHERE expires_at < unixepoch('subsec')", [])?;
-            let output = work(&tx)?;
+            tx.execute("DELETE FROM lock_values WHERE expires_at < unixepoch('subsec')", [])?;
+let output = work(&tx)?;
             tx.commit().map(|()| output)
         });
         task.await
@@ -70,6 +73,11 @@ fn ownership(tx: &Transaction<'_>, key: &str, token: &str) -> rusqlite::Result<O
         Some(false) => Ownership::Taken,
         None => Ownership::Missing,
     })
+}
+
+fn value(tx: &Transaction<'_>, key: &str) -> rusqlite::Result<Option<String>> {
+    let select = "SELECT value FROM lock_values WHERE key = ?1";
+    tx.query_row(select, [key], |row| row.get(0)).optional()
 }
 
 impl LockStore for SqliteStore {
@@ -115,6 +123,50 @@ impl LockStore for SqliteStore {
             Ok(row
                 .optional()?
                 .map(|(token, left)| LockRecord::new(token, Duration::from_secs_f64(left))))
+        })
+        .await
+    }
+
+    async fn get(&self, key: &str) -> Result<Option<String>, StoreError> {
+        let key = key.to_owned();
+        self.transaction(move |tx| value(tx, &key)).await
+    }
+
+    async fn compare_and_set(&self, key: &str, old: Option<&str>, new: Option<(&str, Duration)>) -> Result<bool, StoreError> {
+        let (key, old) = (key.to_owned(), old.map(str::to_owned));
+        let new = new.map(|(text, ttl)| (text.to_owned(), ttl.as_secs_f64()));
+        self.transaction(move |tx| {
+            if value(tx, &key)? != old {
+                return Ok(false);
+            }
+            let replace = "REPLACE INTO lock_values VALUES (?1, ?2, unixepoch('subsec') + ?3)";
+            match new {
+                Some((text, ttl)) => tx.execute(replace, (key, text, ttl))?,
+                None => tx.execute("DELETE FROM lock_values WHERE key = ?1", [key])?,
+            };
+            Ok(true)
+        })
+        .await
+    }
+
+    /// The cursor is the first key of the page.
+    async fn list(&self, prefix: &str, cursor: Option<&str>) -> Result<Page, StoreError> {
+        let (from, prefix) = (cursor.unwrap_or(prefix).to_owned(), prefix.to_owned());
+        self.transaction(move |tx| {
+            let select = "SELECT key, token, max(0.0, expires_at - unixepoch('subsec')) FROM locks
+                          WHERE key >= ?1 ORDER BY key";
+            let (mut select, mut locks) = (tx.prepare(select)?, Vec::new());
+            for row in select.query_map([from], |row| row.try_into())? {
+                let (key, token, left): (String, String, f64) = row?;
+                if !key.starts_with(&prefix) {
+                    break;
+                }
+                if locks.len() == 200 {
+                    return Ok((locks, Some(key)));
+                }
+                locks.push((key, LockRecord::new(token, Duration::from_secs_f64(left))));
+            }
+            Ok((locks, None))
         })
         .await
     }

@@ -10,7 +10,6 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use tokio::task::unconstrained;
 use uuid::Uuid;
 
-use crate::backend::{BackendError, BackendErrorKind};
 use crate::error::LockError;
 use crate::fence::Fence;
 use crate::holder::{HeldLock, Holder};
@@ -44,15 +43,7 @@ impl Holders {
                 let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));
                 stream::iter(page).map(move |held| Ok(holder(held, &namespace, &fences)))
             });
-            let failed = |error: BackendError| match error.kind {
-                BackendErrorKind::Unsupported => LockError::Unsupported {
-                    key: None,
-                    option: "`holders`",
-                    backends: "a built-in backend, or list the locks with your store's own tools",
-                },
-                _ => LockError::backend(None, error.reason, error.source),
-            };
-            Ok(holders.map_err(failed).try_flatten())
+            Ok(holders.map_err(|error| error.into_lock_error_for(None)).try_flatten())
         };
         Self {
             holders: Box::pin(stream::once(pages).try_flatten()),

@@ -191,7 +191,7 @@ impl LockManager {
     ///
     /// - [`LockError::Unavailable`] within 5 s if the backend does not reply.
     /// - [`LockError::ShutDown`] after a shutdown.
-    /// - [`LockError::Unsupported`] for a [`LockStore`](crate::store::LockStore).
+    /// - [`LockError::Unsupported`] for a [`LockStore`](crate::store::LockStore) without `list`.
     pub fn holders(&self, prefix: impl Into<String>) -> Holders {
         Holders::new(self.clone(), prefix.into())
     }
@@ -553,7 +553,7 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
             }
         }
         // The manager was never used. Skip `work`, whose timers need a tokio runtime.
-        None if manager.acquirers().is_empty() => {}
+        None if manager.acquirers().is_empty() => close_to(manager, Caller::InBody),
         None => work.await,
     }
     for acquirer in manager.acquirers() {

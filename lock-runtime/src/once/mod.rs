@@ -58,7 +58,8 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// The same as for [`inspect`](Self::inspect), and [`LockError::Unsupported`] with Redlock.
+    /// The same as for [`inspect`](Self::inspect), and [`LockError::Unsupported`] with Redlock or
+    /// a store without values.
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
         self.0.context.capabilities.results(&key)?;

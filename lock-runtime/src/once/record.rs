@@ -214,7 +214,7 @@ pub struct CachedResult {
     pub function: Option<String>,
     /// The time since the result was cached.
     pub age: Option<Duration>,
-    /// The time until the result expires.
+    /// The time until the result expires. `Duration::MAX` if the backend does not tell.
     pub remaining: Duration,
     /// The value as JSON, or the reason why it could not be stored.
     pub value: Result<String, String>,
@@ -231,7 +231,9 @@ impl CachedResult {
                 .into_iter()
                 .find_map(|name| field(&fields, name)),
             // The record has no timestamp, so derive its age from the time that it has left.
-            age: field(&fields, "ttl_ms").map(|ttl| Duration::from_millis(ttl).saturating_sub(remaining)),
+            age: field(&fields, "ttl_ms")
+                .filter(|_| remaining != Duration::MAX)
+                .map(|ttl| Duration::from_millis(ttl).saturating_sub(remaining)),
             remaining,
             value: fields.get("value").map(ToString::to_string).ok_or_else(error),
         }

@@ -48,6 +48,8 @@ const MAX_SLEEP: Duration = Duration::from_secs(50);
 /// The server keeps the records of a job for two periods plus this duration, so
 /// that operators can see when a job stopped running.
 pub(crate) const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// On a store without a clock, the replicas' clocks may differ by this much without a warning.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 const INTERRUPTED: &str =
     "the run has no result: its process was killed, its future was dropped, or its lease was lost";
 
@@ -85,7 +87,7 @@ impl LockRequest {
     ///
     /// The argument of `job` is the *tick*, the time at which the run was due. Ticks are the
     /// multiples of `period` since 1970 by the server's clock, so the replicas' clocks and start
-    /// times do not matter.
+    /// times do not matter. The exception is a store [without a clock](crate::store::LockStore::now).
     ///
     /// ```
     /// # async fn delete_expired(_: std::time::SystemTime) -> Result<(), std::io::Error> { Ok(()) }
@@ -124,7 +126,8 @@ impl LockRequest {
     ///   [`wait`](Self::wait), [`shared`](Self::shared), [`permits`](Self::permits),
     ///   [`reentrant`](Self::reentrant), [`hold_at_least`](Self::hold_at_least) or
     ///   [`continue_when_lost`](Self::continue_when_lost).
-    /// - [`LockError::Unsupported`] with Redlock, which has no single clock.
+    /// - [`LockError::Unsupported`] with Redlock, which has no single clock, and with a store that
+    ///   has no [values](crate::store::LockStore::get).
     /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix.
     ///
     /// # Cancel safety
@@ -455,10 +458,12 @@ impl Schedule {
         let sleep_until = |ms: u64| Next::Sleep(Duration::from_millis(ms.min(next_ms) - now_ms).min(MAX_SLEEP));
         let started_ms = *self.started_ms.get_or_insert(now_ms.saturating_sub(uptime_ms));
         let stored = records.success.map(|success| (success.number, success.text));
-        if let Some((success_ms, _)) = stored.as_ref().filter(|(ms, _)| *ms > now_ms) {
-            if self.clock_warnings.is_due(self.now()) {
-                telemetry::success_in_future(&self.key, self.candidate.context().redact_keys, success_ms - now_ms);
-            }
+        let stored_ms = stored.as_ref().map_or(0, |(ms, _)| *ms);
+        let ahead_ms = stored_ms.max(last.tick_ms).saturating_sub(now_ms);
+        if ahead_ms > millis(MAX_CLOCK_SKEW) && self.clock_warnings.is_due(self.now()) {
+            telemetry::tick_in_future(&self.key, self.candidate.context().redact_keys, ahead_ms);
+        }
+        if stored_ms > now_ms {
             return Ok(sleep_until(next_ms));
         }
         // Restore the success before the schedule, or a new replica would catch up on the tick.

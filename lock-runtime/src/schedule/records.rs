@@ -1,7 +1,5 @@
 //! What the server stores about a periodic job.
 
-use futures_util::future::try_join3;
-
 use crate::backend::{BackendResult, NewRecord, Record, RecordKind, ScheduleBackend, retry_transient};
 use crate::background::runtime::Deadline;
 
@@ -18,9 +16,8 @@ pub(crate) struct Records {
 
 impl Records {
     pub(crate) async fn read(store: &dyn ScheduleBackend, name: &str, deadline: &Deadline) -> BackendResult<Self> {
-        let read = |kind| retry_transient(deadline, move || store.read(name, kind, deadline.left()));
-        let [definition, success, attempt] = RecordKind::ALL.map(read);
-        let ((_, definition), (_, success), (now_ms, stored)) = try_join3(definition, success, attempt).await?;
+        let read = || store.read(name, deadline.left());
+        let (now_ms, [definition, success, stored]) = retry_transient(deadline, read).await?;
         let mut attempt = stored.as_ref().and_then(Attempt::parse).unwrap_or_default();
         if success
             .as_ref()

@@ -23,7 +23,37 @@ pub struct StoreError {
 enum Kind {
     Transient,
     Permanent,
-    Unsupported,
+    Unsupported(OptionalMethod),
+}
+
+/// The optional methods of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OptionalMethod {
+    Inspect,
+    Released,
+    /// `get` and `compare_and_set`.
+    Values,
+    Now,
+    List,
+}
+
+impl OptionalMethod {
+    /// Returns the feature that needs this method, and the stores that have it.
+    pub(crate) const fn feature_and_stores(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Inspect => (
+                "`inspect` and `force_release`",
+                "a `LockStore` that implements `inspect`",
+            ),
+            Self::Released => ("notifications", "a `LockStore` that implements `released`"),
+            Self::Values => (
+                "`once`, `forget`, `every` or `cron`",
+                "Redis, PostgreSQL, or a `LockStore` that implements `get` and `compare_and_set`",
+            ),
+            Self::Now => ("a common clock", "a `LockStore` that implements `now`"),
+            Self::List => ("`holders`", "a `LockStore` that implements `list`"),
+        }
+    }
 }
 
 impl StoreError {
@@ -46,9 +76,9 @@ impl StoreError {
     }
 
     /// The result of an optional method that the store does not implement.
-    pub(crate) fn unsupported() -> Self {
+    pub(crate) fn unsupported(method: OptionalMethod) -> Self {
         Self {
-            kind: Kind::Unsupported,
+            kind: Kind::Unsupported(method),
             inner: "the store does not implement this method".into(),
         }
     }
@@ -59,8 +89,11 @@ impl StoreError {
         self.kind != Kind::Transient
     }
 
-    pub(crate) fn is_unsupported(&self) -> bool {
-        self.kind == Kind::Unsupported
+    pub(crate) fn missing_method(&self) -> Option<OptionalMethod> {
+        match self.kind {
+            Kind::Unsupported(method) => Some(method),
+            Kind::Transient | Kind::Permanent => None,
+        }
     }
 }
 

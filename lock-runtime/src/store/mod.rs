@@ -10,8 +10,9 @@ mod error;
 
 use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+pub(crate) use self::error::OptionalMethod;
 pub use self::error::StoreError;
 use crate::fence::Fence;
 
@@ -80,7 +81,7 @@ pub trait LockStore: Send + Sync + 'static {
     /// [`LockError::Unsupported`](crate::LockError::Unsupported).
     fn inspect(&self, key: &str) -> impl Future<Output = Result<Option<LockRecord>, StoreError>> + Send {
         let _ = key;
-        ready(Err(StoreError::unsupported()))
+        ready(Err(StoreError::unsupported(OptionalMethod::Inspect)))
     }
 
     /// Optional. Waits until `key` is released, or returns at once if the lock is free. The method
@@ -91,7 +92,61 @@ pub trait LockStore: Send + Sync + 'static {
     /// The future may be dropped at any time.
     fn released(&self, key: &str) -> impl Future<Output = Result<(), StoreError>> + Send {
         let _ = key;
-        ready(Err(StoreError::unsupported()))
+        ready(Err(StoreError::unsupported(OptionalMethod::Released)))
+    }
+
+    /// Optional, together with [`compare_and_set`](Self::compare_and_set). Returns the value of
+    /// `key`, or `None` if it has none or the value has expired. It must see every write that has
+    /// finished, so do not read from a replica.
+    ///
+    /// Values and locks are separate: a lock may have the same key. The key of a value is up to 16
+    /// bytes longer than that of a lock.
+    ///
+    /// Without these two methods, `once`, `forget`, `every` and `cron` return
+    /// [`LockError::Unsupported`](crate::LockError::Unsupported).
+    fn get(&self, key: &str) -> impl Future<Output = Result<Option<String>, StoreError>> + Send {
+        let _ = key;
+        ready(Err(StoreError::unsupported(OptionalMethod::Values)))
+    }
+
+    /// Optional, together with [`get`](Self::get). If the value of `key` is `old`, byte for byte,
+    /// replaces it with `new` and returns true. `None` stands for no value, or an expired one.
+    ///
+    /// `new` has a text of any length, and its ttl, which may be many years. A value may expire
+    /// late, but never early. Delete expired values, because most keys are never used again.
+    ///
+    /// The manager reads the value again after `false`. So a store that sends its request twice may
+    /// return the answer to either copy.
+    fn compare_and_set(
+        &self,
+        key: &str,
+        old: Option<&str>,
+        new: Option<(&str, Duration)>,
+    ) -> impl Future<Output = Result<bool, StoreError>> + Send {
+        let _ = (key, old, new);
+        ready(Err(StoreError::unsupported(OptionalMethod::Values)))
+    }
+
+    /// Optional. Returns the time of the store's clock, by which `every` and `cron` run.
+    ///
+    /// Without this method, each replica uses its own clock. No tick is then recorded twice, and no
+    /// runs overlap. But a replica whose clock is ahead runs a tick early, and the ticks in between
+    /// may never run.
+    fn now(&self) -> impl Future<Output = Result<SystemTime, StoreError>> + Send {
+        ready(Err(StoreError::unsupported(OptionalMethod::Now)))
+    }
+
+    /// Optional. Returns one page of the held locks whose keys begin with `prefix`, in any order.
+    /// `cursor` is `None` for the first page, and otherwise what the previous page returned.
+    ///
+    /// A lock that is held during the whole listing must be on exactly one page. A page may be
+    /// empty.
+    ///
+    /// Without this method, [`LockManager::holders`](crate::LockManager::holders) returns
+    /// [`LockError::Unsupported`](crate::LockError::Unsupported).
+    fn list(&self, prefix: &str, cursor: Option<&str>) -> impl Future<Output = Result<Page, StoreError>> + Send {
+        let _ = (prefix, cursor);
+        ready(Err(StoreError::unsupported(OptionalMethod::List)))
     }
 
     /// Optional. Return true if each new fencing token is larger than all earlier ones **of any
@@ -126,10 +181,35 @@ impl<S: LockStore> LockStore for Arc<S> {
         S::released(self, key).await
     }
 
+    async fn get(&self, key: &str) -> Result<Option<String>, StoreError> {
+        S::get(self, key).await
+    }
+
+    async fn compare_and_set(
+        &self,
+        key: &str,
+        old: Option<&str>,
+        new: Option<(&str, Duration)>,
+    ) -> Result<bool, StoreError> {
+        S::compare_and_set(self, key, old, new).await
+    }
+
+    async fn now(&self) -> Result<SystemTime, StoreError> {
+        S::now(self).await
+    }
+
+    async fn list(&self, prefix: &str, cursor: Option<&str>) -> Result<Page, StoreError> {
+        S::list(self, prefix, cursor).await
+    }
+
     fn orders_fences_across_keys(&self) -> bool {
         S::orders_fences_across_keys(self)
     }
 }
+
+/// What [`LockStore::list`] returns: locks with their whole keys, and the cursor of the next page,
+/// unless this is the last one.
+pub type Page = (Vec<(String, LockRecord)>, Option<String>);
 
 /// Who held a lock when [`LockStore::renew`] or [`LockStore::release`] was called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

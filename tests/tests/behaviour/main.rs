@@ -21,6 +21,7 @@ mod extend;
 mod fencing_tokens;
 mod guard;
 mod hold_at_least;
+mod holder_details;
 mod holders;
 mod key_expressions;
 mod key_properties;
@@ -31,6 +32,7 @@ mod manager;
 mod multi_key;
 mod nesting;
 mod once;
+mod once_waiters;
 mod operators;
 mod paused_clock;
 mod periodic;
@@ -49,3 +51,22 @@ mod support;
 mod templates;
 mod tracing;
 mod waiting;
+
+use lock_tests::sqlite_store::SqliteStore;
+use lock_tests::{Fixture, each_backend};
+
+/// Like [`each_backend`], and also on the guide's store. `lock-etcd` and `lock-mysql` compile the
+/// modules that call this with a version of their own.
+async fn each_backend_or_store(test: impl AsyncFn(Fixture)) {
+    each_backend(&test).await;
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("locks.db");
+    // One fsync for each write, instead of several.
+    rusqlite::Connection::open(&path)
+        .unwrap()
+        .pragma_update(None, "journal_mode", "WAL")
+        .unwrap();
+    let open = async || SqliteStore::open(&path).unwrap();
+    eprintln!("the test goes on with SQLite");
+    test(Fixture::on_store("sqlite", open).await).await;
+}

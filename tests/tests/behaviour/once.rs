@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, held, ms, soon};
-use lock_tests::{Fixture, each_backend, spawn, within};
+use lock_tests::{Fixture, spawn, within};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 use serde_json::value::to_raw_value;
 
+use crate::each_backend_or_store;
 use crate::support::{BodyError, End, end};
 
-const KEY: &str = "nightly:2026-12-22";
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const KEY: &str = "nightly:2026-12-22";
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Runs a `once` body that returns how often it has run.
 async fn job(locks: &LockManager, ran: &Count) -> Result<Result<u32, BodyError>, LockError> {
@@ -29,7 +30,7 @@ async fn job(locks: &LockManager, ran: &Count) -> Result<Result<u32, BodyError>,
 
 #[tokio::test]
 async fn success_is_returned_to_later_calls_without_running() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let ran = Count::default();
         for locks in [fixture.manager(), fixture.another_manager(), fixture.manager()] {
             assert_eq!(job(locks, &ran).await.unwrap().unwrap(), 1);
@@ -44,7 +45,7 @@ async fn success_is_returned_to_later_calls_without_running() {
 
 #[tokio::test]
 async fn error_panic_and_cancellation_are_not_cached() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         for how in [End::Fails, End::Panics, End::Cancelled] {
             let (locks, gate) = (fixture.manager().clone(), Gate::default());
             let inside = gate.clone();
@@ -71,7 +72,7 @@ async fn error_panic_and_cancellation_are_not_cached() {
 
 #[tokio::test]
 async fn result_returned_after_lost_lease_is_not_cached() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let body = async {
             two.force_release(KEY).await.unwrap();
@@ -87,7 +88,7 @@ async fn result_returned_after_lost_lease_is_not_cached() {
 
 #[tokio::test]
 async fn first_result_wins_although_its_lock_has_a_successor() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         for first in [0, 1] {
             let gates = [Gate::default(), Gate::default()];
             let mut calls = Vec::new();
@@ -118,48 +119,8 @@ async fn first_result_wins_although_its_lock_has_a_successor() {
 }
 
 #[tokio::test]
-async fn one_waiter_runs_after_failure_and_others_get_its_result() {
-    each_backend(async |fixture| {
-        let (gate, ran) = (Gate::default(), Count::default());
-        let call = |locks: &LockManager, fails: bool| {
-            let (locks, gate, ran) = (locks.clone(), gate.clone(), ran.clone());
-            spawn(async move {
-                let seconds = Duration::from_secs;
-                let request = locks.lock(KEY).wait(seconds(60)).backoff(seconds(50), seconds(55));
-                let body = async {
-                    ran.add();
-                    gate.pass().await;
-                    if fails { Err(BodyError::Failed) } else { Ok(ran.get()) }
-                };
-                request.run_once(DAY, body).await
-            })
-        };
-        let first = call(fixture.manager(), true);
-        gate.entered().await;
-        let others: Vec<_> = (0..4)
-            .map(|index| [fixture.manager(), fixture.another_manager()][index % 2])
-            .map(|locks| call(locks, false))
-            .collect();
-        tokio::time::sleep(ms(100)).await;
-        assert_eq!(ran.get(), 1);
-        gate.open();
-        assert!(matches!(
-            soon("a failure", first).await.unwrap(),
-            Ok(Err(BodyError::Failed))
-        ));
-        gate.entered().await;
-        gate.open();
-        for other in others {
-            assert_eq!(soon("a result", other).await.unwrap().unwrap().unwrap(), 2);
-        }
-        assert_eq!(ran.get(), 2);
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn zero_wait_call_conflicts_while_lock_is_held() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _runs = one.lock(KEY).acquire().await.unwrap();
         let request = two.lock(KEY).wait(Duration::ZERO);
@@ -171,7 +132,7 @@ async fn zero_wait_call_conflicts_while_lock_is_held() {
 
 #[tokio::test]
 async fn result_is_removed_by_expiry_and_by_forget() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let (locks, ran) = (fixture.manager(), Count::default());
         assert!(!locks.forget(KEY).await.unwrap());
         let body = async {
@@ -198,7 +159,7 @@ async fn result_is_removed_by_expiry_and_by_forget() {
 
 #[tokio::test]
 async fn result_of_another_type_fails_without_running_body() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let (locks, ran) = (fixture.manager(), Count::default());
         let text = async { Ok::<String, BodyError>("ninety rows".to_owned()) };
         locks.lock(KEY).run_once(DAY, text).await.unwrap().unwrap();
@@ -271,7 +232,7 @@ async fn bill(locks: &LockManager) -> Result<String, LockError> {
 
 #[tokio::test]
 async fn cached_result_of_other_function_needs_formerly_option() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         charge(fixture.manager()).await.unwrap();
         assert_other_function(refund(fixture.another_manager()).await, "behaviour::once::charge");
         assert_eq!(bill(fixture.another_manager()).await.unwrap(), "charged");
@@ -311,7 +272,7 @@ async fn fingerprints_are_compared_only_when_both_are_set() {
     async fn pay(locks: &LockManager, request: String) -> Result<String, LockError> {
         Ok(request)
     }
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let locks = fixture.manager();
         for _ in 0..2 {
             assert_eq!(pay(locks, "5".to_owned()).await.unwrap(), "5");
@@ -444,7 +405,7 @@ fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<Option<S
 
 #[tokio::test]
 async fn cached_values_round_trip_unchanged() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let locks = fixture.manager();
         assert_round_trips(locks, Some(())).await;
         assert_round_trips(locks, vec![None, Some(None), Some(Some(None)), Some(Some(Some(1)))]).await;
@@ -569,7 +530,7 @@ async fn round_trip_check_rejects_changed_value_but_allows_skipped_field() {
 
 #[tokio::test]
 async fn result_is_cached_even_if_nested_guard_outlives_body() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let (locks, mut kept) = (fixture.manager(), None);
         let first = locks.lock("job").run_once(DAY, async {
             kept = Some(locks.lock("job").reentrant().acquire().await?);
@@ -601,7 +562,7 @@ impl Serialize for Unstorable {
 
 #[tokio::test]
 async fn unserializable_success_still_prevents_second_run() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let error = cached(fixture.manager(), Unstorable::Fails).await.unwrap_err();
         assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
         let source = std::error::Error::source(&error).unwrap().to_string();
@@ -615,31 +576,6 @@ async fn unserializable_success_still_prevents_second_run() {
         };
         assert!(spawn(call()).await.unwrap_err().is_panic());
         assert!(matches!(call().await, Err(LockError::UnreadableResult { .. })));
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn cache_hit_releases_lock_despite_hold_at_least() {
-    each_backend(async |fixture| {
-        let (one, two, ran) = (fixture.manager(), fixture.another_manager(), Count::default());
-        let (began, has_begun) = tokio::sync::oneshot::channel();
-        let first = one.lock("job").run_once(DAY, async {
-            began.send(()).unwrap();
-            lock_tests::until_waited_for(one, "job").await;
-            Ok::<_, ()>(())
-        });
-        let second = async {
-            has_begun.await.unwrap();
-            let body = async {
-                ran.add();
-                Ok::<_, ()>(())
-            };
-            two.lock("job").hold_at_least(DAY).run_once(DAY, body).await
-        };
-        let (first, second) = tokio::join!(first, second);
-        assert_eq!((first.unwrap(), second.unwrap(), ran.get()), (Ok(()), Ok(()), 0));
-        assert!(!held(one, "job").await);
     })
     .await;
 }

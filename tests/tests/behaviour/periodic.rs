@@ -7,10 +7,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use lock_runtime::{LockError, LockManager, LockRequest};
 use lock_tests::common::{Count, Gate, LONG, free_soon, held, ms, soon};
 use lock_tests::traces::Traces;
-use lock_tests::{TIMEOUT, each_backend, eventually, spawn};
+use lock_tests::{TIMEOUT, eventually, spawn};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::Level;
+
+use crate::each_backend_or_store;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// A period whose current tick lasts from 2009 to 2049.
@@ -82,7 +84,7 @@ async fn ticks_during_long_run_are_skipped() {
 
 #[tokio::test]
 async fn current_tick_runs_at_start_unless_it_has_succeeded() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let (locks, successes) = (fixture.manager(), Successes::default());
         // Drop the job right after its run. The success must still be recorded.
         let gate = Gate::default();
@@ -361,7 +363,7 @@ async fn long_cron_runs_do_not_overlap() {
 
 #[tokio::test]
 async fn replicas_run_each_cron_tick_once() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let (ticks, began) = (Successes::default(), SystemTime::now());
         let replicas = [fixture.manager(), fixture.another_manager()].map(|locks| {
             let ticks = ticks.clone();
@@ -437,7 +439,7 @@ async fn other_callers_do_not_starve_periodic_job() {
 
 #[tokio::test]
 async fn shutdown_lets_current_run_finish_and_records_it() {
-    each_backend(async |fixture| {
+    each_backend_or_store(async |fixture| {
         let (locks, gate) = (fixture.manager(), Gate::default());
         let job = locks.lock("sweep").every(DECADES, async |tick| {
             gate.pass().await;

@@ -13,4 +13,5 @@ mod faults;
 mod features;
 mod sqlite;
 mod test_store;
+mod values;
 mod waiting;

@@ -3,9 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
+use lock_runtime::store::{LockRecord, LockStore, Ownership, Page, StoreError};
 use lock_runtime::{Fence, LockManager};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -27,6 +27,8 @@ pub(crate) enum Method {
     Renew,
     Release,
     Inspect,
+    Get,
+    Set,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,11 +76,21 @@ pub(crate) enum Quirk {
     InspectsExpired,
     ReleasedReturnsAtOnce,
     ReleasedMissesFreeLock,
+    SetIgnoresOldValue,
+    SetIsNotAtomic,
+    CutsValues,
+    ReleaseDeletesValue,
+    KeepsValues,
+    ListSkipsAtCursor,
+    HasLocalTime,
 }
 
 #[derive(Default)]
 pub(crate) struct State {
     locks: HashMap<String, (String, Fence, Instant)>,
+    values: HashMap<String, (String, Instant)>,
+    /// How far the clock of `now` is ahead.
+    pub(crate) clock_offset: Duration,
     counters: HashMap<String, u64>,
     /// The ttl of each key's last grant.
     ttls: HashMap<String, Duration>,
@@ -87,6 +99,8 @@ pub(crate) struct State {
     pub(crate) rtt: Duration,
     /// Each fault, with the number of requests that it still affects.
     faults: HashMap<Method, (Fault, usize)>,
+    /// A fault that begins with the next grant.
+    pub(crate) fault_after_grant: Option<(Method, Fault)>,
     /// Faults affect only the keys with this prefix, if it is set.
     pub(crate) faulty_key: Option<&'static str>,
     /// The runtime of the last request.
@@ -250,6 +264,11 @@ impl State {
         lock.filter(|(.., expiry)| self.has(Quirk::NeverExpires) || Instant::now() < *expiry)
     }
 
+    fn value(&self, key: &str) -> Option<String> {
+        let (text, expiry) = self.values.get(key)?;
+        (self.has(Quirk::KeepsValues) || Instant::now() < *expiry).then(|| text.clone())
+    }
+
     fn ownership(&self, key: &str, token: &str) -> Ownership {
         match self.holder(key) {
             Some((holder, ..)) if holder == token => Ownership::Held,
@@ -272,6 +291,11 @@ impl State {
     }
 
     fn grant(&mut self, key: &str, token: &str, ttl: Duration) -> Fence {
+        self.faults.extend(
+            self.fault_after_grant
+                .take()
+                .map(|(method, fault)| (method, (fault, usize::MAX))),
+        );
         let is_per_key = self.has(Quirk::FencesRestart) || self.has(Quirk::FencesPerKey);
         let counter = self
             .counters
@@ -386,6 +410,9 @@ impl LockStore for FullStore {
     }
 
     async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
+        if self.0.has(Quirk::ReleaseDeletesValue) {
+            self.0.state().values.remove(key);
+        }
         self.0.release(key, token).await
     }
 
@@ -411,6 +438,60 @@ impl LockStore for FullStore {
             sleep(ms(2)).await;
         }
         Ok(())
+    }
+
+    async fn get(&self, key: &str) -> Result<Option<String>, StoreError> {
+        self.0
+            .request((Method::Get, key, ""), |state, key, _| state.value(key))
+            .await
+    }
+
+    async fn compare_and_set(
+        &self,
+        key: &str,
+        old: Option<&str>,
+        new: Option<(&str, Duration)>,
+    ) -> Result<bool, StoreError> {
+        let length = if self.0.has(Quirk::CutsValues) {
+            65_535
+        } else {
+            usize::MAX
+        };
+        let (old, new) = (
+            old.map(str::to_owned),
+            new.map(|(text, ttl)| (text.chars().take(length).collect(), ttl)),
+        );
+        let matched_early = self.0.has(Quirk::SetIsNotAtomic) && self.0.state().value(key) == old;
+        let set = move |state: &mut State, key: &str, _: &str| {
+            if state.value(key) != old && !matched_early && !state.has(Quirk::SetIgnoresOldValue) {
+                return false;
+            }
+            match new {
+                Some((text, ttl)) => state.values.insert(key.to_owned(), (text, state.expiry(ttl))),
+                None => state.values.remove(key),
+            };
+            true
+        };
+        self.0.request((Method::Set, key, ""), set).await
+    }
+
+    async fn now(&self) -> Result<SystemTime, StoreError> {
+        let zone = ms(3_600_000) * u32::from(self.0.has(Quirk::HasLocalTime));
+        Ok(SystemTime::now() + zone + self.0.state().clock_offset)
+    }
+
+    async fn list(&self, prefix: &str, cursor: Option<&str>) -> Result<Page, StoreError> {
+        let is_wanted = |key: &&String| key.starts_with(prefix) && Some(key.as_str()) >= cursor;
+        let mut keys: Vec<_> = self.0.state().locks.keys().filter(is_wanted).cloned().collect();
+        keys.sort();
+        let next = keys
+            .get(100 + usize::from(self.0.has(Quirk::ListSkipsAtCursor)))
+            .cloned();
+        let mut locks = Vec::new();
+        for key in keys.into_iter().take(100) {
+            locks.extend(self.inspect(&key).await?.map(|record| (key, record)));
+        }
+        Ok((locks, next))
     }
 
     fn orders_fences_across_keys(&self) -> bool {

@@ -11,10 +11,12 @@ use super::Shared;
 use super::client::{no_reply, panicked};
 use super::key_state::KeyState;
 use super::release::Release;
+use super::values::value_key;
 use crate::backend::release_retries::LateRequest;
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released, StoredLock, deadline,
 };
+use crate::background::clock::Clock;
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{Deadline, Elapsed};
 
@@ -39,6 +41,8 @@ pub(super) async fn acquire(
         request: *request,
         timeout,
         stall_timeout: background.latency.at_least(STALL_TIMEOUT.1),
+        permit_timeout: background.latency.at_least(PERMIT_TIMEOUT),
+        clock: background.clock,
         is_decided: AtomicBool::new(false),
     });
     let mut guard = CleanupGuard {
@@ -65,6 +69,9 @@ struct Acquire {
     timeout: Duration,
     /// After this long without a reply, a request probably hangs.
     stall_timeout: Duration,
+    permit_timeout: Duration,
+    /// The task may outlive the manager, so it must not keep the background runtime alive.
+    clock: Clock,
     /// Decides whether the acquire is sent. The task sets it just before it calls the store, and
     /// the caller sets it when it gives up. If the caller is first, nothing is sent.
     is_decided: AtomicBool,
@@ -72,9 +79,12 @@ struct Acquire {
 
 impl Acquire {
     async fn run(self: Arc<Self>) -> BackendResult<Acquired> {
-        let (client, key, background) = (&self.shared.client, &self.key, self.shared.client.background()?);
+        let (client, key) = (&self.shared.client, &self.key);
+        if let Some(result) = self.result_before_acquire().await? {
+            return Ok(Acquired::Cached(Some(result)));
+        }
         self.shared.finish_releases(key, self.stall_timeout).await?;
-        let requested = background.clock.now();
+        let requested = self.clock.now();
         if let Some(pause) = key.turn.lock().pause_left(&self.request, requested) {
             return Ok(Acquired::refused(StoredLock::unknown(Some(pause))));
         }
@@ -83,21 +93,53 @@ impl Acquire {
             return Err(no_reply());
         }
         let request = client.store.try_acquire(&key.name, &self.token, self.request.ttl);
-        let permit_timeout = background.latency.at_least(PERMIT_TIMEOUT);
-        // This task may outlive the manager, so it must not keep the background runtime alive.
-        drop(background);
-        let Some(fence) = holding_for(permit_timeout, permit, client.call(self.timeout, request)).await? else {
+        let Some(fence) = holding_for(self.permit_timeout, permit, client.call(self.timeout, request)).await? else {
             key.turn.lock().record_refusal();
             if self.request.queue.is_some() {
                 key.refused.notify_one();
             }
             return Ok(Acquired::refused(StoredLock::unknown(None)));
         };
+        // The previous holder may have stored its result since the first read.
+        if let Some(result) = self.result().await.transpose() {
+            // A failed release is retried in the background.
+            let (releases, send) = (&self.shared.releases, self.begin_release().sender());
+            drop(releases.release(AfterRelease::Nothing, self.request.ttl, send).await);
+            return Ok(Acquired::Cached(Some(result?)));
+        }
         key.turn.lock().record_grant(requested);
         let mut recent_keys = self.shared.recent_keys.lock();
         recent_keys.truncate(MAX_RECENT_KEYS - 1);
         recent_keys.push_front(Arc::clone(key));
         Ok(Acquired::granted(Fences::one(fence)))
+    }
+
+    /// Reads the cached result, for a call with `once`.
+    async fn result(&self) -> BackendResult<Option<Arc<str>>> {
+        if self.request.max_result_len.is_none() {
+            return Ok(None);
+        }
+        let (client, key) = (&self.shared.client, value_key(&self.key.name, None));
+        Ok(client.call(self.timeout, client.store.get(&key)).await?.map(Arc::from))
+    }
+
+    /// Like [`result`](Self::result), with one read for a crowd of calls. A store cannot leave out
+    /// a large result, and a copy for each call would delay other keys.
+    async fn result_before_acquire(&self) -> BackendResult<Option<Arc<str>>> {
+        if self.request.max_result_len.is_none() {
+            return Ok(None);
+        }
+        let (began, shared) = (self.clock.now(), self.key.result_read());
+        let mut last = shared.lock().await;
+        // `forget` may have deleted what an earlier read has found.
+        if let Some((_, result)) = last.as_ref().filter(|(sent, _)| *sent > began) {
+            return Ok(result.clone());
+        }
+        let permit = self.shared.acquire_permits.acquire().await;
+        let sent = self.clock.now();
+        let result = holding_for(self.permit_timeout, permit, self.result()).await?;
+        *last = Some((sent, result.clone()));
+        Ok(result)
     }
 
     fn begin_release(&self) -> Arc<Release> {

@@ -1,7 +1,7 @@
 //! Calls the methods of a [`LockStore`], and turns its errors, hangs and panics into results.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::task::JoinError;
 use tokio::time::Instant;
@@ -13,7 +13,7 @@ use crate::backend::{
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::error::with_sources;
 use crate::fence::Fence;
-use crate::store::{LockRecord, LockStore, Ownership, StoreError};
+use crate::store::{LockRecord, LockStore, Ownership, Page, StoreError};
 
 pub(super) type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
@@ -24,6 +24,15 @@ pub(crate) trait DynStore: Send + Sync {
     fn release<'a>(&'a self, key: &'a str, token: &'a str) -> StoreFuture<'a, Ownership>;
     fn inspect<'a>(&'a self, key: &'a str) -> StoreFuture<'a, Option<LockRecord>>;
     fn released<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()>;
+    fn get<'a>(&'a self, key: &'a str) -> StoreFuture<'a, Option<String>>;
+    fn compare_and_set<'a>(
+        &'a self,
+        key: &'a str,
+        old: Option<&'a str>,
+        new: Option<(&'a str, Duration)>,
+    ) -> StoreFuture<'a, bool>;
+    fn now(&self) -> StoreFuture<'_, SystemTime>;
+    fn list<'a>(&'a self, prefix: &'a str, cursor: Option<&'a str>) -> StoreFuture<'a, Page>;
     fn orders_fences_across_keys(&self) -> bool;
 }
 
@@ -46,6 +55,28 @@ impl<S: LockStore> DynStore for S {
 
     fn released<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()> {
         Box::pin(LockStore::released(self, key))
+    }
+
+    fn get<'a>(&'a self, key: &'a str) -> StoreFuture<'a, Option<String>> {
+        Box::pin(LockStore::get(self, key))
+    }
+
+    fn compare_and_set<'a>(
+        &'a self,
+        key: &'a str,
+        old: Option<&'a str>,
+        new: Option<(&'a str, Duration)>,
+    ) -> StoreFuture<'a, bool> {
+        let new = new.map(|(text, ttl)| (text, round_up(ttl)));
+        Box::pin(LockStore::compare_and_set(self, key, old, new))
+    }
+
+    fn now(&self) -> StoreFuture<'_, SystemTime> {
+        Box::pin(LockStore::now(self))
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, cursor: Option<&'a str>) -> StoreFuture<'a, Page> {
+        Box::pin(LockStore::list(self, prefix, cursor))
     }
 
     fn orders_fences_across_keys(&self) -> bool {
@@ -116,8 +147,8 @@ pub(super) fn no_reply() -> BackendError {
 }
 
 pub(super) fn failed(error: StoreError) -> BackendError {
-    let (kind, applied) = if error.is_unsupported() {
-        (BackendErrorKind::Unsupported, Applied::No)
+    let (kind, applied) = if let Some(method) = error.missing_method() {
+        (BackendErrorKind::Unsupported(method), Applied::No)
     } else if error.is_permanent() {
         (BackendErrorKind::Permanent, Applied::No)
     } else {

@@ -7,6 +7,7 @@ use tokio::sync::{Notify, watch};
 
 use super::fairness::Turn;
 use crate::backend::wake_subscribers::Notifier;
+use crate::background::clock::BootInstant;
 use crate::sync::Mutex;
 
 /// The keys that have a request, a release, a waiter or a recent grant.
@@ -28,6 +29,7 @@ impl KeyStates {
             refused: Notify::new(),
             watchers: Mutex::default(),
             turn: Mutex::default(),
+            result_read: Mutex::default(),
         });
         states.insert(Arc::clone(&state.name), Arc::downgrade(&state));
         state
@@ -48,7 +50,12 @@ pub(super) struct KeyState {
     pub(super) refused: Notify,
     pub(super) watchers: Mutex<Watchers>,
     pub(super) turn: Mutex<Turn>,
+    /// Alive while calls with `once` look for the cached result.
+    result_read: Mutex<Weak<ResultRead>>,
 }
+
+/// When the last read of a cached result was sent, and what it found. Locked during a read.
+type ResultRead = tokio::sync::Mutex<Option<(BootInstant, Option<Arc<str>>)>>;
 
 #[derive(Default)]
 pub(super) struct Watchers {
@@ -73,6 +80,13 @@ pub(super) enum ReleaseState {
 }
 
 impl KeyState {
+    pub(super) fn result_read(&self) -> Arc<ResultRead> {
+        let mut shared = self.result_read.lock();
+        let read = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&read);
+        read
+    }
+
     /// Records that `token` is being released. Report the progress through the returned sender.
     pub(super) fn begin_release(&self, token: &Arc<str>) -> watch::Sender<ReleaseState> {
         let (sender, state) = watch::channel(ReleaseState::InFlight);

@@ -12,6 +12,7 @@ mod fairness;
 mod key_state;
 mod release;
 mod thread;
+mod values;
 mod watch;
 
 use std::collections::VecDeque;
@@ -21,8 +22,8 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use tokio::sync::Semaphore;
 
+use self::client::Client;
 pub(crate) use self::client::DynStore;
-use self::client::{Client, failed};
 use self::key_state::{KeyState, KeyStates};
 use self::release::Release;
 use self::thread::StoreThread;
@@ -31,14 +32,14 @@ use super::settings::BackendSettings;
 use super::wake_subscribers::Notifier;
 use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
-    Claim, ForceRelease, HeldLock, Released, Renewals, Renewed, StoredLock, SubscribeTo, Subscription, deadline,
-    retry_transient,
+    Claim, ForceRelease, HeldLock, REPLY_TIMEOUT, Released, Renewals, Renewed, StoredLock, SubscribeTo, Subscription,
+    deadline, retry_transient,
 };
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
 use crate::holder::token_of;
-use crate::store::{LockRecord, Ownership, StoreError};
+use crate::store::{LockRecord, Ownership, Page};
 use crate::sync::Mutex;
 
 /// Limits the acquires in flight, so that a burst cannot delay renewals for long in a store that
@@ -109,6 +110,25 @@ impl LockStoreBackend {
         })
         .await
     }
+
+    async fn page(&self, prefix: &str, cursor: Option<String>) -> BackendResult<Page> {
+        let deadline = deadline(&self.0.client.runtime, REPLY_TIMEOUT)?;
+        retry_transient(&deadline, || {
+            let (prefix, cursor) = (prefix.to_owned(), cursor.clone());
+            let list = async move |store: Arc<dyn DynStore>| store.list(&prefix, cursor.as_deref()).await;
+            self.0.client.send(deadline.left(), list)
+        })
+        .await
+    }
+}
+
+fn held_lock((name, record): (String, LockRecord)) -> HeldLock {
+    HeldLock {
+        name,
+        lock: StoredLock::new(record.token, Some(record.remaining)),
+        holders: 1,
+        waiting: Vec::new(),
+    }
 }
 
 impl Backend for LockStoreBackend {
@@ -116,6 +136,9 @@ impl Backend for LockStoreBackend {
         Capabilities {
             has_single_keys_only: !self.0.client.store.orders_fences_across_keys(),
             releases: self.0.releases.clone(),
+            #[cfg(feature = "once")]
+            results: Some(Arc::clone(&self) as _),
+            schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             ..Capabilities::default()
         }
@@ -152,17 +175,23 @@ impl Backend for LockStoreBackend {
 impl Admin for LockStoreBackend {
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
         Box::pin(async move {
-            Ok(self.record(name, timeout).await?.map(|record| HeldLock {
-                name: name.to_owned(),
-                lock: StoredLock::new(record.token, Some(record.remaining)),
-                holders: 1,
-                waiting: Vec::new(),
-            }))
+            Ok(self
+                .record(name, timeout)
+                .await?
+                .map(|record| held_lock((name.to_owned(), record))))
         })
     }
 
-    fn list(&self, _prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
-        Box::pin(stream::iter([Err(failed(StoreError::unsupported()))]))
+    fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
+        let first = (Self(Arc::clone(&self.0)), prefix.to_owned(), None);
+        Box::pin(stream::try_unfold(Some(first), |next| async move {
+            let Some((backend, prefix, cursor)) = next else {
+                return Ok(None);
+            };
+            let (locks, cursor) = backend.page(&prefix, cursor).await?;
+            let next = cursor.is_some().then_some((backend, prefix, cursor));
+            Ok(Some((locks.into_iter().map(held_lock).collect(), next)))
+        }))
     }
 
     fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {

@@ -97,7 +97,7 @@ impl Shared {
                     key.waiters.notify();
                     MIN_WATCH_INTERVAL
                 }
-                Err(error) if error.kind == BackendErrorKind::Unsupported => pending().await,
+                Err(error) if matches!(error.kind, BackendErrorKind::Unsupported(_)) => pending().await,
                 Err(error) => {
                     let is_due = self.watch_warnings.lock().is_due(clock.now());
                     if is_due {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::{MemoryBackend, ready};
-use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleBackend, TimedRecord};
+use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleBackend, TimedRecords};
 
 impl ScheduleBackend for MemoryBackend {
-    fn read<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, TimedRecord> {
-        let record = self.store.schedules.lock().get(&(name.to_owned(), kind)).cloned();
-        ready(Ok((self.store.unix_millis(), record)))
+    fn read<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, TimedRecords> {
+        let records = RecordKind::ALL.map(|kind| self.store.schedules.lock().get(&(name.to_owned(), kind)).cloned());
+        ready(Ok((self.store.unix_millis(), records)))
     }
 
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, _timeout: Duration) -> BackendFuture<'a, ()> {

@@ -14,6 +14,7 @@ mod ownership;
 mod pauses;
 mod races;
 mod subject;
+mod values;
 
 use std::fmt;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ const MAX_MIN_TTL: Duration = Duration::from_secs(60);
 
 /// Returns the rules in groups. The rules of a group run concurrently, each with its own keys,
 /// because they mostly wait for locks to expire.
-fn rules<S: LockStore>() -> [Vec<Rule<S>>; 4] {
+fn rules<S: LockStore>() -> [Vec<Rule<S>>; 5] {
     macro_rules! rules {
         ($($module:ident::$rule:ident),* $(,)?) => {
             vec![$((stringify!($rule), |subject| Box::pin(async move { $module::$rule(&subject).await }))),*]
@@ -67,9 +68,18 @@ fn rules<S: LockStore>() -> [Vec<Rule<S>>; 4] {
         optional::inspect_returns_the_holder,
         optional::released_waits_for_the_release,
         optional::fencing_tokens_increase_across_keys,
+        optional::list_returns_the_held_locks_with_the_prefix,
+        optional::now_is_the_time,
+        values::compare_and_set_checks_the_old_value,
+        values::compare_and_set_is_atomic,
+        values::values_are_stored_unchanged,
+        values::values_and_locks_are_separate,
+        values::a_value_expires_after_its_ttl,
     ];
     [
         unpaused,
+        // Its many requests would hide an early expiry from the other rules.
+        rules![optional::list_returns_each_lock_once],
         rules![pauses::release_is_atomic],
         rules![pauses::renew_is_atomic],
         rules![pauses::a_late_renew_does_not_undo_a_later_one],

@@ -2,21 +2,27 @@
 //! implement the method.
 
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::subject::{
     LONG_TTL, MAX_LATENESS, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, ensure_larger, request,
 };
-use crate::store::{LockStore, StoreError};
+use crate::store::{LockRecord, LockStore, StoreError};
 
 /// How long `released` must stay pending while the lock is held.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
-fn if_supported<T>(reply: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+/// More locks than most stores put on one page.
+const LISTED_LOCKS: usize = 260;
+/// Less than the offset of any time zone.
+const MAX_CLOCK_OFFSET: Duration = Duration::from_secs(600);
+
+pub(super) fn if_supported<T>(reply: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
     match reply {
-        Err(error) if error.is_unsupported() => Ok(None),
+        Err(error) if error.missing_method().is_some() => Ok(None),
         reply => reply.map(Some),
     }
 }
@@ -94,4 +100,107 @@ pub(super) async fn fencing_tokens_increase_across_keys(subject: &Subject<impl L
         client.release_held(&key, &token).await?;
     }
     Ok(())
+}
+
+/// Returns all pages, sorted by key, or `None` if the store has no `list`.
+pub(super) async fn list(store: &impl LockStore, prefix: &str) -> Verdict<Option<Vec<(String, LockRecord)>>> {
+    let (mut locks, mut cursor) = (Vec::new(), None);
+    loop {
+        let page = async { if_supported(store.list(prefix, cursor.as_deref()).await) };
+        let Some((page, next)) = request("list", page).await? else {
+            return Ok(None);
+        };
+        locks.extend(page);
+        if next.is_none() {
+            locks.sort_by(|(one, _), (other, _)| one.cmp(other));
+            return Ok(Some(locks));
+        }
+        ensure(
+            next != cursor,
+            "`list` returned the cursor that it was given, so a listing never ends",
+        )?;
+        cursor = next;
+    }
+}
+
+pub(super) async fn list_returns_the_held_locks_with_the_prefix(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key, .. } = subject;
+    let prefix = format!("{key}:a_");
+    if list(&*second.0, &prefix).await?.is_none() {
+        return Ok(());
+    }
+    let mut held = Vec::new();
+    for suffix in ["A_", "a", "a_", "a_1", "a_\u{10ffff}x", "ab"] {
+        let key = format!("{key}:{suffix}");
+        held.push((first.acquire(&key, LONG_TTL).await?.0, key));
+    }
+    let released = format!("{prefix}released");
+    first
+        .release_held(&released, &first.acquire(&released, LONG_TTL).await?.0)
+        .await?;
+    let expiring = format!("{prefix}expiring");
+    first.acquire(&expiring, SHORT_TTL).await?;
+    let limit = subject.latest_expiry(SHORT_TTL);
+    let listed = loop {
+        let is_last = Instant::now() > limit;
+        let listed = list(&*second.0, &prefix).await?.unwrap_or_default();
+        if listed.iter().all(|(key, _)| *key != expiring) {
+            break listed;
+        }
+        ensure(!is_last, "`list` returned a lock long after it had expired")?;
+        sleep(POLL_INTERVAL).await;
+    };
+    let keys: Vec<_> = listed.iter().map(|(key, _)| key).collect();
+    let (tokens, expected): (Vec<_>, Vec<_>) = held
+        .iter()
+        .filter(|(_, key)| key.starts_with(&prefix))
+        .map(|(token, key)| (token, key))
+        .unzip();
+    ensure(
+        keys == expected,
+        &format!("`list` returned {keys:?} for the prefix {prefix:?}; expected {expected:?}"),
+    )?;
+    let has_tokens = listed.iter().map(|(_, record)| &record.token).eq(tokens);
+    ensure(has_tokens, "`list` did not return the holders' tokens unchanged")?;
+    try_join_all(held.iter().map(|(token, key)| first.release_held(key, token)))
+        .await
+        .map(drop)
+}
+
+pub(super) async fn list_returns_each_lock_once(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key, .. } = subject;
+    if list(&*second.0, key).await?.is_none() {
+        return Ok(());
+    }
+    let keys: Vec<_> = (0..LISTED_LOCKS).map(|number| format!("{key}:{number:03}")).collect();
+    for keys in keys.chunks(20) {
+        try_join_all(keys.iter().map(|key| first.acquire(key, LONG_TTL))).await?;
+    }
+    let listed = list(&*second.0, key).await?.unwrap_or_default();
+    let message = format!(
+        "the pages of `list` have {} entries for {LISTED_LOCKS} locks; check the cursor",
+        listed.len()
+    );
+    ensure(listed.iter().map(|(key, _)| key).eq(&keys), &message)?;
+    for locks in listed.chunks(20) {
+        try_join_all(locks.iter().map(|(key, record)| first.release_held(key, &record.token))).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn now_is_the_time(subject: &Subject<impl LockStore>) -> Verdict {
+    let Some(earlier) = request("now", async { if_supported(subject.first.0.now().await) }).await? else {
+        return Ok(());
+    };
+    let offset = SystemTime::now()
+        .duration_since(earlier)
+        .unwrap_or_else(|ahead| ahead.duration());
+    let message = format!("`now` differs from this machine's clock by {offset:?}; check its unit and its time zone");
+    ensure(offset <= MAX_CLOCK_OFFSET, &message)?;
+    // A clock may have whole seconds.
+    sleep(Duration::from_secs(2)).await;
+    ensure(
+        request("now", subject.second.0.now()).await? > earlier,
+        "`now` did not advance in two seconds",
+    )
 }

@@ -24,7 +24,7 @@ pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) const MIN_TTL_HINT: &str = "if the store has a minimum ttl, use `check_with_min_ttl`";
-const RACERS: usize = 8;
+pub(super) const RACERS: usize = 8;
 
 /// Two clients of one store.
 pub(super) struct Subject<S> {

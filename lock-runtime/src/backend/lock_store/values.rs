@@ -1,0 +1,135 @@
+//! Schedules and cached results, on a store's `get` and `compare_and_set`.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures_util::future::{try_join, try_join3};
+
+use super::{DynStore, LockStoreBackend};
+#[cfg(feature = "once")]
+use crate::backend::{Backend, Release, ResultBackend, StoreResult, retry_transient};
+use crate::backend::{
+    BackendErrorKind, BackendFuture, BackendResult, NewRecord, Record, RecordKind, ScheduleBackend, TimedRecords,
+    deadline,
+};
+use crate::background::runtime::Deadline;
+use crate::duration::millis;
+
+/// Returns the key of a record of the lock `name`, or for `None` that of its cached result.
+pub(super) fn value_key(name: &str, kind: Option<RecordKind>) -> Arc<str> {
+    format!("{name}:{}", kind.map_or("result", RecordKind::name)).into()
+}
+
+impl LockStoreBackend {
+    fn deadline(&self, timeout: Duration) -> BackendResult<Deadline> {
+        deadline(&self.0.client.runtime, timeout)
+    }
+
+    async fn get(&self, key: Arc<str>, deadline: &Deadline) -> BackendResult<Option<String>> {
+        let get = async move |store: Arc<dyn DynStore>| store.get(&key).await;
+        self.0.client.send(deadline.left(), get).await
+    }
+
+    /// Sets `key` to `new`, unless `stays` returns true for its value. `old` is the value that it
+    /// probably has. Returns true if it has the new value.
+    async fn set_unless(
+        &self,
+        key: Arc<str>,
+        mut old: Option<String>,
+        new: Option<(Arc<str>, Duration)>,
+        stays: impl Fn(&str) -> bool,
+        deadline: &Deadline,
+    ) -> BackendResult<bool> {
+        // The value may be the new one already, after a request that was sent twice.
+        while old.as_deref() != new.as_ref().map(|(text, _)| &**text) {
+            if old.as_deref().is_some_and(&stays) {
+                return Ok(false);
+            }
+            let (own_key, new) = (Arc::clone(&key), new.clone());
+            let set = async move |store: Arc<dyn DynStore>| {
+                let new = new.as_ref().map(|(text, ttl)| (&**text, *ttl));
+                store.compare_and_set(&own_key, old.as_deref(), new).await
+            };
+            if self.0.client.send(deadline.left(), set).await? {
+                break;
+            }
+            old = self.get(Arc::clone(&key), deadline).await?;
+        }
+        Ok(true)
+    }
+
+    async fn now_ms(&self, deadline: &Deadline) -> BackendResult<u64> {
+        let now = async move |store: Arc<dyn DynStore>| store.now().await;
+        let now = match self.0.client.send(deadline.left(), now).await {
+            Err(error) if matches!(error.kind, BackendErrorKind::Unsupported(_)) => SystemTime::now(),
+            now => now?,
+        };
+        Ok(now.duration_since(UNIX_EPOCH).map_or(0, millis))
+    }
+}
+
+impl ScheduleBackend for LockStoreBackend {
+    fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords> {
+        Box::pin(async move {
+            let deadline = self.deadline(timeout)?;
+            let [definition, success, attempt] =
+                RecordKind::ALL.map(|kind| self.get(value_key(name, Some(kind)), &deadline));
+            let texts: [_; 3] = try_join3(definition, success, attempt).await?.into();
+            // Read the clock last, so that no record is from its future.
+            Ok((self.now_ms(&deadline).await?, texts.map(|text| Record::parse(&text?))))
+        })
+    }
+
+    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
+        Box::pin(async move {
+            let (key, deadline) = (value_key(name, Some(record.kind)), self.deadline(timeout)?);
+            let (old, now_ms) = try_join(self.get(Arc::clone(&key), &deadline), self.now_ms(&deadline)).await?;
+            let text = format!("{} {now_ms} {}", record.number, record.text);
+            let new = Some((text.into(), Duration::from_millis(record.retention_ms)));
+            let is_later = |old: &str| Record::parse(old).is_some_and(|old| old.number > record.number);
+            self.set_unless(key, old, new, is_later, &deadline).await.map(drop)
+        })
+    }
+
+    #[cfg(feature = "once")]
+    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(async move {
+            let (key, deadline) = (value_key(name, kind), self.deadline(timeout)?);
+            let Some(old) = retry_transient(&deadline, || self.get(Arc::clone(&key), &deadline)).await? else {
+                return Ok(false);
+            };
+            // A newer value stays, so that a repeated request cannot delete the next run's result.
+            let delete = || {
+                self.set_unless(
+                    Arc::clone(&key),
+                    Some(old.clone()),
+                    None,
+                    |found| found != old,
+                    &deadline,
+                )
+            };
+            retry_transient(&deadline, delete).await.map(|_| true)
+        })
+    }
+}
+
+#[cfg(feature = "once")]
+impl ResultBackend for LockStoreBackend {
+    fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(async move {
+            let (key, deadline) = (value_key(request.claim.name(), None), self.deadline(timeout)?);
+            let new = Some((request.result.record.as_str().into(), request.result.ttl));
+            let is_first = self.set_unless(key, None, new, |_| true, &deadline).await?;
+            if let Some(after) = request.release {
+                // A failed release is retried in the background.
+                drop(self.release(request.claim, Release::new(after), request.ttl).await);
+            }
+            Ok(is_first)
+        })
+    }
+
+    #[cfg(feature = "__admin")]
+    fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        Box::pin(async move { self.get(value_key(name, None), &self.deadline(timeout)?).await })
+    }
+}
