@@ -5,9 +5,13 @@ use lock_runtime::store::StoreError;
 
 pub(crate) const OUTDATED_TOKEN: &str = "revision of auth store is old";
 
+const SMALLER_RESULT: &str = "return less than 1.5 MiB from a function with `once`";
+
 /// Substrings of etcd's permanent errors, each with advice on how to fix it. The gRPC status codes
 /// are ambiguous, so etcd's own client also matches on messages (`rpctypes/error.go`).
-const CURES: [(&str, &str); 4] = [
+const CURES: [(&str, &str); 6] = [
+    ("request is too large", SMALLER_RESULT),
+    ("larger than max", SMALLER_RESULT),
     (
         "database space exceeded",
         "to free space, run `etcdctl compact REVISION` with the revision from `etcdctl endpoint status -w json`, then \

@@ -1,4 +1,5 @@
 //! `EtcdStore`: each lock is a key whose value is the owner token, with an etcd lease of its own.
+//! Cached results and the records of schedules are keys with leases, too.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -8,11 +9,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etcd_client::{
-    Client, Compare, CompareOp, ConnectOptions, Error, KeyValue, LeaseGrantOptions, PutOptions, ResponseHeader, Txn,
-    TxnOp, TxnOpResponse, TxnResponse, WatchFilterType, WatchOptions,
+    Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, KeyValue, LeaseGrantOptions, PutOptions,
+    ResponseHeader, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchFilterType, WatchOptions,
 };
+use futures_util::future::try_join_all;
 use lock_runtime::Fence;
-use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
+use lock_runtime::store::{LockRecord, LockStore, Ownership, Page, StoreError};
 use tokio::time::timeout;
 
 use crate::check::check_members;
@@ -20,6 +22,10 @@ use crate::error::{classify, says, was_rejected};
 use crate::members::Members;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
+const KEYS_PER_PAGE: i64 = 128;
+/// Ends the key of a value. No lock has such a key, because this byte is not part of UTF-8. As a
+/// suffix, it keeps the value within the permissions for its namespace.
+const VALUE_SUFFIX: u8 = 0xFF;
 /// The bits of a lease id that hold its *label*: the requested ttl in seconds, and the low bits of
 /// the Raft term. The other bits are random. A renewal replaces the lease if the label is outdated:
 ///
@@ -134,7 +140,7 @@ impl EtcdStore {
 
     /// Returns a key and the current Raft term. The read is linearizable, so a partitioned member
     /// cannot return stale data.
-    async fn get(&self, key: &str) -> Result<(Option<KeyValue>, u64), StoreError> {
+    async fn find(&self, key: &[u8]) -> Result<(Option<KeyValue>, u64), StoreError> {
         let get = |mut client: Client| async move { client.get(key, None).await };
         let mut reply = self.members.send(get).await?;
         Ok((reply.take_kvs().pop(), self.record_term(reply.header())))
@@ -151,8 +157,8 @@ impl EtcdStore {
     async fn put_if(
         &self,
         condition: Compare,
-        key: &str,
-        token: &str,
+        key: &[u8],
+        value: &str,
         ttl: Duration,
     ) -> Result<(Option<KeyValue>, bool), StoreError> {
         let grant = |mut client: Client| async move {
@@ -166,7 +172,7 @@ impl EtcdStore {
         let granted = self.members.send(grant).await?;
         self.record_term(granted.header());
         let lease = granted.id();
-        let put = TxnOp::put(key, token, Some(PutOptions::new().with_lease(lease)));
+        let put = TxnOp::put(key, value, Some(PutOptions::new().with_lease(lease)));
         let write = &Txn::new()
             .when([condition])
             .and_then([put, read(key)])
@@ -190,16 +196,29 @@ impl EtcdStore {
         Ok((held, is_written))
     }
 
-    /// Moves a key to a new lease. Returns false if the key has changed since it was read.
-    async fn replace_lease(&self, held: &KeyValue, key: &str, token: &str, ttl: Duration) -> Result<bool, StoreError> {
+    /// Writes a key again, with a new lease. Returns false if the key has changed since it was read.
+    async fn rewrite(&self, held: &KeyValue, value: &str, ttl: Duration) -> Result<bool, StoreError> {
         // Write only if the key is unchanged. Otherwise a delayed write could replace a newer lease
         // with one that expires sooner.
-        let is_unchanged = Compare::mod_revision(key, CompareOp::Equal, held.mod_revision());
-        let (_, is_replaced) = self.put_if(is_unchanged, key, token, ttl).await?;
+        let is_unchanged = Compare::mod_revision(held.key(), CompareOp::Equal, held.mod_revision());
+        let (_, is_replaced) = self.put_if(is_unchanged, held.key(), value, ttl).await?;
         if is_replaced {
             self.revoke(held.lease());
         }
         Ok(is_replaced)
+    }
+
+    /// Deletes a key. Returns false if it has changed since it was read.
+    async fn delete(&self, found: &KeyValue) -> Result<bool, StoreError> {
+        let is_unchanged = Compare::mod_revision(found.key(), CompareOp::Equal, found.mod_revision());
+        let delete = &Txn::new()
+            .when([is_unchanged])
+            .and_then([TxnOp::delete(found.key(), None)]);
+        let send = |mut client: Client| async move { client.txn(delete.clone()).await };
+        let is_deleted = self.members.send(send).await?.succeeded();
+        // Every write takes a new lease, so this one has no key in either case.
+        self.revoke(found.lease());
+        Ok(is_deleted)
     }
 
     /// Extends a lease, and returns false if it has ended. A delayed request is harmless, because
@@ -219,12 +238,12 @@ impl LockStore for EtcdStore {
     async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
         let is_other = |held: &KeyValue| held.value() != token.as_bytes();
         // If the key is probably held, read it first, so that polling waiters cause no writes.
-        if self.watched().contains_key(key) && self.get(key).await?.0.as_ref().is_some_and(is_other) {
+        if self.watched().contains_key(key) && self.find(key.as_bytes()).await?.0.as_ref().is_some_and(is_other) {
             return Ok(None);
         }
         loop {
             let is_free = Compare::create_revision(key, CompareOp::Equal, 0);
-            if let (Some(held), _) = self.put_if(is_free, key, token, ttl).await? {
+            if let (Some(held), _) = self.put_if(is_free, key.as_bytes(), token, ttl).await? {
                 // The fencing token is `create_revision`, which stays the same across renewals.
                 return Ok((!is_other(&held)).then(|| Fence::new(held.create_revision().unsigned_abs())));
             }
@@ -234,13 +253,13 @@ impl LockStore for EtcdStore {
     async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
         let mut kept_alive = None;
         loop {
-            let (found, term) = self.get(key).await?;
+            let (found, term) = self.find(key.as_bytes()).await?;
             let Some(held) = found.as_ref().filter(|held| held.value() == token.as_bytes()) else {
                 return Ok(found.map_or(Ownership::Missing, |_| Ownership::Taken));
             };
             let lease = held.lease();
             if seconds(ttl) >= TTL_MASK || lease & LABEL_MASK != label(term, ttl) {
-                if self.replace_lease(held, key, token, ttl).await? {
+                if self.rewrite(held, token, ttl).await? {
                     return Ok(Ownership::Held);
                 }
             } else if kept_alive == Some(lease) {
@@ -283,7 +302,7 @@ impl LockStore for EtcdStore {
     }
 
     async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
-        let (Some(held), _) = self.get(key).await? else {
+        let (Some(held), _) = self.find(key.as_bytes()).await? else {
             return Ok(None);
         };
         let lease = held.lease();
@@ -320,6 +339,55 @@ impl LockStore for EtcdStore {
             }
         }
         Err(StoreError::new("etcd closed the watch on the lock's key"))
+    }
+
+    async fn get(&self, key: &str) -> Result<Option<String>, StoreError> {
+        let (found, _) = self.find(&value_key(key)).await?;
+        Ok(found.map(|found| String::from_utf8_lossy(found.value()).into_owned()))
+    }
+
+    async fn compare_and_set(
+        &self,
+        key: &str,
+        old: Option<&str>,
+        new: Option<(&str, Duration)>,
+    ) -> Result<bool, StoreError> {
+        let key = &*value_key(key);
+        if let (None, Some((text, ttl))) = (old, new) {
+            let is_absent = Compare::create_revision(key, CompareOp::Equal, 0);
+            return Ok(self.put_if(is_absent, key, text, ttl).await?.1);
+        }
+        match (self.find(key).await?.0, new) {
+            (None, _) => Ok(old.is_none()),
+            (Some(found), _) if Some(found.value()) != old.map(str::as_bytes) => Ok(false),
+            (Some(found), Some((text, ttl))) => self.rewrite(&found, text, ttl).await,
+            (Some(found), None) => self.delete(&found).await,
+        }
+    }
+
+    async fn list(&self, prefix: &str, cursor: Option<&str>) -> Result<Page, StoreError> {
+        // The cursor is the page's first key. It may be that of a value, so each byte is a `char`.
+        let first: &Vec<u8> = &match cursor {
+            Some(cursor) => cursor.chars().flat_map(u8::try_from).collect(),
+            // etcd refuses an empty key.
+            None => prefix.max("\0").into(),
+        };
+        let range = GetOptions::new().with_range(value_key(prefix));
+        let range = &range.with_keys_only().with_limit(KEYS_PER_PAGE);
+        let get = |mut client: Client| async move { client.get(first.clone(), Some(range.clone())).await };
+        let mut reply = self.members.send(get).await?;
+        let mut found = reply.take_kvs();
+        let next = found.pop_if(|_| reply.more());
+        let keys: Vec<_> = found.iter().flat_map(KeyValue::key_str).collect();
+        let records = try_join_all(keys.iter().map(|key| self.inspect(key))).await?;
+        let locks = keys
+            .into_iter()
+            .zip(records)
+            .filter_map(|(key, record)| Some((key.to_owned(), record?)));
+        Ok((
+            locks.collect(),
+            next.map(|next| next.key().iter().copied().map(char::from).collect()),
+        ))
     }
 
     fn orders_fences_across_keys(&self) -> bool {
@@ -362,7 +430,11 @@ fn label(term: u64, ttl: Duration) -> i64 {
     (term.cast_signed() << TTL_MASK.count_ones() | seconds(ttl).min(TTL_MASK)) & LABEL_MASK
 }
 
-fn read(key: &str) -> TxnOp {
+fn value_key(key: &str) -> Vec<u8> {
+    [key.as_bytes(), &[VALUE_SUFFIX]].concat()
+}
+
+fn read(key: impl Into<Vec<u8>>) -> TxnOp {
     TxnOp::get(key, None)
 }
 

@@ -106,7 +106,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     }
     shell.run(&mut cargo("test --package lock-etcd"))?;
     shell.run(&mut cargo(
-        "test --package lock-etcd --test=cluster --test=quickstart -- --test-threads=4",
+        "test --package lock-etcd --test=behaviour --test=cluster --test=quickstart -- --test-threads=4",
     ))?;
     shell.run(&mut chaos)
 }
