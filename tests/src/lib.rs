@@ -66,6 +66,7 @@ pub mod holds;
 pub mod kubernetes;
 pub mod load;
 pub mod migration;
+pub mod mysql;
 pub mod platform;
 pub mod process;
 pub mod proxy;

@@ -26,12 +26,13 @@ fn main() {
         ["etcd"] => stores::serve_etcd(),
         ["kubernetes"] => stores::serve_kubernetes(),
         ["lock", ref arguments @ ..] => lock::run(arguments),
+        ["mysql"] => stores::serve_mysql(),
         ["periodic", ref arguments @ ..] => periodic::run(arguments),
         ["queue", ref arguments @ ..] => queue::run(arguments),
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | cron | etcd | exit | kubernetes | lock | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | cron | etcd | exit | kubernetes | lock | mysql | periodic | queue | sqlite, and its arguments"
         ),
     }
 }

@@ -2,6 +2,7 @@
 
 use lock_tests::etcd::{self, EtcdCluster};
 use lock_tests::kubernetes::ApiServer;
+use lock_tests::mysql::MySqlServer;
 
 /// Runs a Kubernetes API server until the standard input ends, or the process is killed.
 pub(crate) fn serve_kubernetes() {
@@ -21,6 +22,13 @@ pub(crate) fn serve_etcd() {
     println!("The cluster runs until you press Enter. In another terminal:\n");
     println!("  export ETCDCTL_ENDPOINTS={}", cluster.endpoints().join(","));
     println!("  export PATH=\"{}:$PATH\"", etcd::programs().display());
+    std::io::stdin().read_line(&mut String::new()).unwrap();
+}
+
+/// Runs a MySQL server until the standard input ends, or the process is killed.
+pub(crate) fn serve_mysql() {
+    let server = MySqlServer::start();
+    println!("The server runs until you press Enter. Its URL is {}", server.url());
     std::io::stdin().read_line(&mut String::new()).unwrap();
 }
 
