@@ -33,6 +33,7 @@ fn library_comments_are_wrapped_at_100_columns() {
         ("lock-cli/src", ".rs"),
         ("lock-etcd/src", ".rs"),
         ("lock-macros/src", ".rs"),
+        ("lock-mysql/src", ".rs"),
         ("lock-runtime/src", ".rs"),
         ("lock-runtime/src", ".lua"),
         ("lock-runtime/src", ".sql"),

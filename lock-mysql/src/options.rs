@@ -1,0 +1,40 @@
+//! Reads the URL. No error repeats a part of it, because a password with a special character can
+//! end up in any part.
+
+use lock_runtime::store::StoreError;
+use sqlx::ConnectOptions;
+use sqlx::mysql::MySqlConnectOptions;
+use url::Url;
+
+/// The parameters that sqlx reads. It ignores others, so a misspelt `ssl-mode` would go unnoticed.
+const PARAMETERS: &str = "ssl-mode ssl-ca ssl-cert ssl-key socket sslmode sslca sslcert sslkey tls-sni-servername \
+    charset collation statement-cache-capacity timezone time-zone";
+
+pub(crate) fn parse(url: &str) -> Result<MySqlConnectOptions, StoreError> {
+    let invalid = |problem: &str| {
+        StoreError::permanent(format!(
+            "the MySQL URL {problem}; write `mysql://user:password@host:3306/database`, and percent-encode special \
+             characters in the password"
+        ))
+    };
+    let url = Url::parse(url).map_err(|error| invalid(&format!("is invalid ({error})")))?;
+    if !matches!(url.scheme(), "mysql" | "mariadb") || !url.has_host() {
+        return Err(invalid("has the wrong scheme, or no host"));
+    }
+    if url.path().trim_start_matches('/').is_empty() {
+        return Err(invalid("names no database"));
+    }
+    let is_known = |name: &str| PARAMETERS.split(' ').any(|known| known == name);
+    let options = MySqlConnectOptions::from_url(&url).ok();
+    let Some(options) = options.filter(|_| url.query_pairs().all(|(name, _)| is_known(&name))) else {
+        return Err(StoreError::permanent(
+            "the MySQL URL has an unknown or invalid parameter; use `ssl-mode` (disabled, preferred, required, \
+             verify_ca or verify_identity), `ssl-ca`, `ssl-cert`, `ssl-key` or `socket`",
+        ));
+    };
+    // `Connection::open` sets up the session, so sqlx need not spend a round trip on that.
+    let options = options.pipes_as_concat(false).no_engine_substitution(false);
+    let options = options.timezone(None).set_names(false);
+    // Statements contain owner tokens and cached results.
+    Ok(options.disable_statement_logging())
+}

@@ -1,0 +1,41 @@
+//! The parts that statements are made of.
+//!
+//! Statements are sent as text, because preparing one costs a round trip on each connection, and
+//! prepared statements cannot share a message. All text from outside must go through [`literal`].
+
+use std::time::Duration;
+
+use lock_runtime::store::StoreError;
+use sqlx::mysql::MySqlRow;
+use sqlx::{Decode, MySql, Row};
+
+pub(crate) const LOCKS: &str = "distributed_lock_locks";
+pub(crate) const VALUES: &str = "distributed_lock_values";
+pub(crate) const STATE: &str = "distributed_lock_state";
+
+/// The server's time in microseconds. It moves on while a statement waits for a row, so a delayed
+/// renewal cannot shorten a later one.
+pub(crate) const CLOCK: &str = "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED)";
+/// The time at which the statement began, for conditions that must agree with each other.
+pub(crate) const START: &str = "CAST(UNIX_TIMESTAMP(NOW(6)) * 1000000 AS SIGNED)";
+
+/// Returns a hexadecimal literal. It needs no escaping, in any character set or `sql_mode`.
+pub(crate) fn literal(bytes: impl AsRef<[u8]>) -> String {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let mut literal = String::from("x'");
+    for byte in bytes.as_ref() {
+        literal.push(DIGITS[usize::from(byte >> 4)].into());
+        literal.push(DIGITS[usize::from(byte & 15)].into());
+    }
+    literal + "'"
+}
+
+/// Returns an expression for `ttl` from now. The limit keeps the sum within a `BIGINT`.
+pub(crate) fn expiry(ttl: Duration) -> String {
+    format!("{CLOCK} + {}", ttl.as_micros().min(1 << 62))
+}
+
+/// Reads a column without sqlx's type check, which refuses to read a binary column as text.
+pub(crate) fn column<'r, T: Decode<'r, MySql>>(row: &'r MySqlRow, index: usize) -> Result<T, StoreError> {
+    row.try_get_unchecked(index).map_err(crate::error::explain)
+}

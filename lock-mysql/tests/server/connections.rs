@@ -1,0 +1,128 @@
+//! How many messages and connections the store needs, and what happens when a connection fails.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use lock_runtime::store::{LockStore, Ownership};
+use lock_tests::mysql::{MySqlServer, url};
+use lock_tests::{Proxy, TIMEOUT, eventually, poll_until, until_renewed};
+use sqlx::{Connection, Executor, MySqlConnection};
+
+use crate::{TTL, connect, manager, sql};
+
+/// Blocks the row of the lock `blocked` until the connection is dropped.
+async fn block(server: &MySqlServer) -> MySqlConnection {
+    let mut connection = MySqlConnection::connect(&server.url()).await.unwrap();
+    let insert = "BEGIN; INSERT INTO distributed_lock_locks VALUES ('blocked', NULL, 0, 0)";
+    connection.execute(insert).await.unwrap();
+    connection
+}
+
+#[tokio::test]
+async fn acquire_renew_and_release_are_one_message_each() {
+    let server = MySqlServer::start();
+    let proxy = Proxy::to_port(server.port());
+    let store = connect(&(url(proxy.port()) + "?ssl-mode=disabled")).await;
+    store.now().await.unwrap();
+    // The header of every command has a zero byte.
+    let before = proxy.requests_with("\0");
+    assert!(store.try_acquire("key", "first", TTL).await.unwrap().is_some());
+    assert!(store.try_acquire("key", "second", TTL).await.unwrap().is_none());
+    assert_eq!(store.renew("key", "first", TTL).await.unwrap(), Ownership::Held);
+    assert_eq!(store.release("key", "first").await.unwrap(), Ownership::Held);
+    assert_eq!(proxy.requests_with("\0") - before, 4);
+}
+
+#[tokio::test]
+async fn thousand_distant_leases_need_at_most_16_connections() {
+    let server = MySqlServer::start();
+    let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(40));
+    let locks = manager(&url(proxy.port())).await;
+    let ttl = Duration::from_secs(15);
+    let acquire = async |number| locks.lock(format!("key:{number}")).ttl(ttl).acquire().await.unwrap();
+    let guards: Vec<_> = stream::iter(0..1_000)
+        .map(acquire)
+        .buffer_unordered(128)
+        .collect()
+        .await;
+    // The time is the subject here: only a lease that is renewed outlasts it.
+    tokio::time::sleep(ttl).await;
+    assert!(guards.iter().all(|guard| !guard.lease().remaining().is_zero()));
+    let others = "SELECT COUNT(*) - 1 FROM information_schema.processlist WHERE user = 'tester'";
+    assert!(sql(&server, others).await <= 16);
+}
+
+#[tokio::test]
+async fn renewal_passes_blocked_acquires() {
+    let server = MySqlServer::start();
+    let store = connect(&server.url()).await;
+    store.try_acquire("key", "token", TTL).await.unwrap();
+    let _blocker = block(&server).await;
+    // These take a second each, so a renewal behind them would wait for minutes.
+    let acquires = join_all((0..2_000).map(|_| store.try_acquire("blocked", "token", TTL)));
+    let renew = async {
+        let blocked = "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'INSERT%'";
+        eventually("blocked acquires", TIMEOUT, async || sql(&server, blocked).await >= 9).await;
+        let reply = tokio::time::timeout(TIMEOUT, store.renew("key", "token", TTL)).await;
+        assert_eq!(reply.unwrap().unwrap(), Ownership::Held);
+    };
+    poll_until(acquires, renew).await;
+}
+
+#[tokio::test]
+async fn failed_statement_does_not_affect_the_others_in_its_message() {
+    let server = MySqlServer::start();
+    let store = &connect(&server.url()).await;
+    store.try_acquire("held", "other", TTL).await.unwrap();
+    let _blocker = block(&server).await;
+    let check = async |number| {
+        let (key, expected) = match number {
+            2 | 50 => ("blocked".to_owned(), None),
+            _ if number % 3 == 0 => ("held".to_owned(), Some(false)),
+            _ => (format!("free:{number}"), Some(true)),
+        };
+        let reply = store.try_acquire(&key, "token", TTL).await;
+        assert_eq!(reply.as_ref().ok().map(Option::is_some), expected, "{key}: {reply:?}");
+    };
+    join_all((0..100).map(check)).await;
+}
+
+#[tokio::test]
+async fn restart_fails_no_later_call_and_keeps_locks() {
+    let mut server = MySqlServer::start();
+    let locks = manager(&server.url()).await;
+    let guard = locks.lock("held").ttl(TTL).acquire().await.unwrap();
+    join_all((0..100).map(|number| locks.lock(format!("key:{number}")).run(async {}))).await;
+    server.restart();
+    let next = locks.lock("next").wait(Duration::ZERO).acquire().await.unwrap();
+    assert!(next.fence() > guard.fence());
+    assert!(locks.inspect("held").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn lease_survives_closed_and_silent_connections() {
+    let server = MySqlServer::start_with(&["--wait-timeout=2"]);
+    let proxy = Proxy::to_port(server.port());
+    let locks = manager(&url(proxy.port())).await;
+    let guard = locks.lock("held").ttl(Duration::from_secs(12)).acquire().await.unwrap();
+    for fault in [Proxy::cut, Proxy::hold_back] {
+        join_all((0..100).map(|number| locks.lock(format!("key:{number}")).run(async {}))).await;
+        fault(&proxy);
+        until_renewed(guard.lease()).await;
+    }
+    guard.release().await.unwrap();
+}
+
+#[test]
+fn store_does_not_need_the_runtime_that_connected() {
+    let server = MySqlServer::start();
+    let [stalled, other] = [(); 2].map(|()| {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+    });
+    let store = stalled.block_on(connect(&server.url()));
+    other.block_on(store.now()).unwrap();
+}

@@ -1,0 +1,68 @@
+//! Tests of `MySqlStore` on a real server.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on fails"
+)]
+
+mod connections;
+mod errors;
+mod sweep;
+
+use std::time::Duration;
+
+use lock_mysql::MySqlStore;
+use lock_runtime::LockManager;
+use lock_runtime::store::{LockStore, conformance};
+use lock_tests::mysql::MySqlServer;
+use sqlx::{AssertSqlSafe, Connection, Executor, MySqlConnection, Row};
+
+const TTL: Duration = Duration::from_secs(600);
+
+/// Runs statements as the administrator. Returns the number that they select, or 0.
+async fn sql(server: &MySqlServer, statements: &str) -> i64 {
+    let mut connection = MySqlConnection::connect(&server.url()).await.unwrap();
+    let rows = connection.fetch_all(AssertSqlSafe(statements)).await.unwrap();
+    rows.first().map_or(0, |row| row.get_unchecked(0))
+}
+
+async fn connect(url: &str) -> MySqlStore {
+    MySqlStore::connect(url).await.unwrap()
+}
+
+async fn manager(url: &str) -> LockManager {
+    LockManager::builder()
+        .store(connect(url).await)
+        .connect()
+        .await
+        .unwrap()
+}
+
+#[tokio::test]
+async fn conformance_holds_despite_unusual_defaults() {
+    let server = MySqlServer::start_with(&[
+        "--autocommit=0",
+        "--default-time-zone=+05:30",
+        "--transaction-isolation=SERIALIZABLE",
+        "--sql-mode=ANSI,NO_BACKSLASH_ESCAPES",
+        "--log-bin=binlog",
+        "--binlog-format=MIXED",
+    ]);
+    conformance::check(async || connect(&server.url()).await).await.unwrap();
+}
+
+#[tokio::test]
+async fn replicas_create_the_tables_at_the_same_time() {
+    let server = MySqlServer::start();
+    let url = server.url();
+    let stores = futures_util::future::join_all((0..8).map(|_| connect(&url))).await;
+    assert!(
+        stores[0]
+            .try_acquire("key", "token", Duration::MAX)
+            .await
+            .unwrap()
+            .is_some()
+    );
+}
