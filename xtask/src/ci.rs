@@ -6,7 +6,9 @@ use std::{fs, panic, thread};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{accounts, bench, changes, dependencies, etcd, fault_runs, kubernetes, packages, readme, release, test};
+use crate::{
+    accounts, bench, changes, dependencies, etcd, fault_runs, kubernetes, mysql, packages, readme, release, test,
+};
 
 /// The minimum supported Rust version.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -83,6 +85,19 @@ const ETCD: &[&str] = &[
     "xtask/src/etcd.rs",
 ];
 
+/// `lock-mysql`, the code that it runs on, and its test server.
+const MYSQL: &[&str] = &[
+    "lock-mysql",
+    "lock-cli/src/mysql.rs",
+    "lock-cli/src/server.rs",
+    "lock-cli/tests/mysql.rs",
+    "lock-runtime/src/store",
+    "lock-runtime/src/backend/lock_store",
+    "tests/src/mysql.*",
+    "tests/src/contest.rs",
+    "xtask/src/mysql.rs",
+];
+
 /// The steps that run alongside the tests. They have their own target directories, and do not
 /// depend on timing.
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
@@ -109,6 +124,7 @@ const STEPS: &[Step] = &[
     ("pgpool", When::Changed(PGPOOL), accounts::behind_pgpool),
     ("kubernetes", When::Changed(KUBERNETES), kubernetes::check),
     ("etcd", When::Changed(ETCD), etcd::check),
+    ("mysql", When::Changed(MYSQL), mysql::check),
     ("feature sets", When::Thorough, feature_sets),
     ("seeds of all tests", When::Thorough, simulation_tests),
     ("soak", When::Thorough, soak),
@@ -219,6 +235,7 @@ fn clippy(shell: &Shell) -> Result<()> {
         "--workspace",
         "--exclude=lock-kubernetes",
         "--exclude=lock-etcd",
+        "--exclude=lock-mysql",
         "--all-targets",
         "--test",
         "ui",
@@ -269,6 +286,7 @@ fn documentation(shell: &Shell) -> Result<()> {
         "--workspace",
         "--exclude=lock-kubernetes",
         "--exclude=lock-etcd",
+        "--exclude=lock-mysql",
         "--no-deps",
     ]);
     command.args(["--lib", "--examples"]);
@@ -322,7 +340,7 @@ fn oldest_toolchain(shell: &Shell) -> Result<()> {
         println!("skipped: Rust {OLDEST} is not installed (`rustup toolchain install {OLDEST} --profile minimal`)");
         return Ok(());
     }
-    let mut command = rustup(&["cargo", "check", "--workspace"]);
+    let mut command = rustup(&["cargo", "check", "--workspace", "--exclude=lock-mysql"]);
     // Use a separate target directory, so that the two compilers do not invalidate each other's output.
     command.env("CARGO_TARGET_DIR", shell.target().join("oldest"));
     // These variables would select the current toolchain.

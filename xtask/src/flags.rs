@@ -31,6 +31,11 @@ pub(crate) enum Task {
     ///
     /// The servers are unpacked from Debian's packages into target/servers, and run on 127.0.0.1.
     Etcd(crate::etcd::Flags),
+    /// Run the tests of lock-mysql on real servers
+    ///
+    /// MySQL is installed from conda-forge into target/servers, and MariaDB from Debian's packages,
+    /// without a service. They run on 127.0.0.1.
+    Mysql(crate::mysql::Flags),
     /// Run the compile-time tests and the snapshots of expansions
     Ui {
         /// Accept the new output: write it over the expected one

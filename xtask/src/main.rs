@@ -9,6 +9,7 @@ mod etcd;
 mod fault_runs;
 mod flags;
 mod kubernetes;
+mod mysql;
 mod packages;
 mod readme;
 mod release;
@@ -44,6 +45,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Test { server: Some(name) } => test::run_on(&shell, &name),
         Task::Kubernetes(flags) => kubernetes::run(&shell, &flags),
         Task::Etcd(flags) => etcd::run(&shell, &flags),
+        Task::Mysql(flags) => mysql::run(&shell, &flags),
         Task::Ui { bless } => ui::run(&shell, bless),
         Task::Sim(flags) => fault_runs::simulation(&shell, &flags.arguments),
         Task::Chaos(flags) => fault_runs::chaos(&shell, &flags.arguments),

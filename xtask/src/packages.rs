@@ -22,6 +22,11 @@ pub(crate) const BROWSER: &[Program] = &[("chromium", "chromium"), ("chromedrive
 pub(crate) const PROMETHEUS: &[Program] = &[("prometheus", "prometheus")];
 /// Shifts the clock of a process.
 pub(crate) const FAKETIME: &[Program] = &[("faketime", "faketime")];
+/// `mariadb-install-db` needs `my_print_defaults`.
+pub(crate) const MARIADB: &[Program] = &[
+    ("mariadbd", "mariadb-server-core"),
+    ("my_print_defaults", "mariadb-client-core"),
+];
 /// The programs needed to build etcd-client and to download etcd.
 pub(crate) const ETCD: &[Program] = &[
     ("protoc", "protobuf-compiler"),

@@ -7,12 +7,13 @@ use anyhow::Result;
 use crate::etcd;
 use crate::shell::Shell;
 
-const CRATES: [&str; 5] = [
+const CRATES: [&str; 6] = [
     "lock-macros",
     "lock-runtime",
     "lock-cli",
     "lock-etcd",
     "lock-kubernetes",
+    "lock-mysql",
 ];
 
 /// Packages the crates and builds them from those packages. Uploads nothing.

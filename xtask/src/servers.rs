@@ -145,7 +145,7 @@ pub(crate) fn from_conda_forge(shell: &Shell, packages: &[&str], folder: &Path) 
     )
 }
 
-fn remove_earlier_attempt(folder: &Path) -> Result<()> {
+pub(crate) fn remove_earlier_attempt(folder: &Path) -> Result<()> {
     if folder.exists() {
         fs::remove_dir_all(folder)?;
     }

@@ -18,7 +18,7 @@ pub(crate) const LIBRARY: &[&str] = &[
     "--package=lock-tests",
 ];
 
-/// The CLI, the examples, the simulation and the chaos tests. The models and the two stores are
+/// The CLI, the examples, the simulation and the chaos tests. The models and the three stores are
 /// steps of their own.
 const PROGRAMS: &[&str] = &[
     "--workspace",
@@ -28,6 +28,7 @@ const PROGRAMS: &[&str] = &[
     "--exclude=lock-models",
     "--exclude=lock-kubernetes",
     "--exclude=lock-etcd",
+    "--exclude=lock-mysql",
 ];
 
 /// The suites of `cargo xtask test`. They need no server but Redis and PostgreSQL.
