@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 
 use crate::servers::Kind;
 use crate::shell::Shell;
-use crate::{kubernetes, packages, servers};
+use crate::{kubernetes, mysql, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
@@ -134,7 +134,7 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     let warnings = [
         "--locked",
         "--all-targets",
-        "--features=stores,etcd",
+        "--features=stores,etcd,mysql",
         "--",
         "-D",
         "warnings",
@@ -154,16 +154,21 @@ fn built(shell: &Shell) -> PathBuf {
     shell.target().join("bench-build")
 }
 
-/// Runs the scenarios for etcd, SQLite and Kubernetes. They have programs of their own, which print their
-/// results.
+/// Runs the scenarios for etcd, MySQL, SQLite and Kubernetes. They have programs of their own,
+/// which print their results.
 fn stores(shell: &Shell, flags: &Flags) -> Result<()> {
     if flags.may_select("store-etcd") {
         let mut command = cargo(shell, "run");
         command.args(["--release", "--features", "etcd", "--bin", "lock-bench-etcd"]);
         shell.run(command.env("ETCD_BIN", crate::etcd::provide(shell)?))?;
-        if !flags.may_select("store-kubernetes") {
-            return Ok(());
-        }
+    }
+    if flags.may_select("store-mysql") {
+        let mut command = cargo(shell, "run");
+        command.args(["--release", "--features", "mysql", "--bin", "lock-bench-mysql"]);
+        shell.run(command.env(mysql::VARIABLE, mysql::provide(shell, mysql::MYSQL)?))?;
+    }
+    if !flags.may_select("store-kubernetes") && !flags.may_select("store-sqlite") {
+        return Ok(());
     }
     let mut command = cargo(shell, "run");
     command.args(["--release", "--features", "stores", "--bin", "lock-bench-stores", "--"]);
