@@ -1,15 +1,17 @@
 //! The `distributed-lock` CLI for operators. It shows which locks are held, by whom, since when,
-//! and who waits.
+//! and who waits. It also runs commands under a lock.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests may panic"))]
 
 mod confirm;
 mod hold_status;
 mod holders;
+mod mysql;
 mod output;
 mod queue;
 mod redacted_url;
 mod release;
+mod run;
 mod schedules;
 mod serve;
 mod server;
@@ -28,7 +30,7 @@ use lock_runtime::postgres::SCHEMA;
 use crate::server::ServerArgs;
 
 const AFTER_HELP: &str = "\
-Exit codes:
+Exit codes (`run --help` lists those of `run`):
   0  done
   1  nothing was found, you declined, the job is running, or a tied transaction keeps the lock held
   2  invalid arguments
@@ -38,6 +40,7 @@ The environment variables LOCK_URL and LOCK_NAMESPACE are the defaults for --url
 LOCK_URL.";
 
 /// Shows who holds which lock, since when, and who waits for it. Manages locks, jobs and schedules.
+/// Runs commands under a lock.
 #[derive(Debug, Parser)]
 #[command(name = "distributed-lock", version, after_help = AFTER_HELP)]
 struct Args {
@@ -52,6 +55,18 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    #[command(flatten)]
+    Operator(OperatorCommand),
+    /// Run a command under a lock, and stop it before its lease can expire
+    #[command(after_help = run::AFTER_HELP)]
+    Run(run::RunArgs),
+    #[cfg(unix)]
+    #[command(name = run::watchdog::SUBCOMMAND, hide = true)]
+    Watchdog(run::watchdog::WatchdogArgs),
+}
+
+#[derive(Debug, Subcommand)]
+enum OperatorCommand {
     /// List the held locks
     List {
         /// Only keys with this prefix, such as order:
@@ -89,7 +104,8 @@ enum Command {
         /// The key, without the namespace
         key: String,
     },
-    /// Show job counts, unfinished and scheduled jobs, and dead letters (jobs that failed permanently)
+    /// Show job counts, unfinished and scheduled jobs, and dead letters (jobs that failed
+    /// permanently)
     Queue {
         #[command(subcommand)]
         change: Option<QueueChange>,
@@ -110,6 +126,15 @@ enum Command {
         #[arg(long)]
         allow_changes: bool,
     },
+}
+
+impl OperatorCommand {
+    fn works_on_mysql(&self) -> bool {
+        matches!(
+            self,
+            Self::List { .. } | Self::Show { .. } | Self::Release { .. } | Self::Forget { .. }
+        )
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -167,34 +192,47 @@ enum CliError {
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
+    let Args { server, json, command } = Args::parse();
+    let command = match command {
+        Command::Operator(command) => command,
+        Command::Run(_) if json => {
+            let unused = "`run` prints only the command's output; remove `--json`";
+            return failed(&CliError::Usage(unused.to_owned()));
+        }
+        Command::Run(args) => return run::main(&server, &args),
+        #[cfg(unix)]
+        Command::Watchdog(args) => return run::watchdog::main(&args),
+    };
     let runtime = tokio::runtime::Runtime::new().map_err(CliError::from);
-    match runtime.and_then(|runtime| runtime.block_on(run(args))) {
+    match runtime.and_then(|runtime| runtime.block_on(operate(server, command, json))) {
         Ok(Exit::Success) => ExitCode::SUCCESS,
         Ok(Exit::NothingDone) => ExitCode::from(1),
         Err(error) => failed(&error),
     }
 }
 
-async fn run(args: Args) -> Result<Exit, CliError> {
-    let server = args.server.connect();
-    match args.command {
-        Command::List { prefix, older_than } => holders::list(&server.await?, &prefix, older_than, args.json).await,
-        Command::Show { key, value } => show::run(&server.await?, &key, value, args.json).await,
-        Command::Watch { prefix } => watch::run(&server.await?, &prefix, args.json).await,
-        Command::Release { key, yes } => release::run(&server.await?, &key, yes, args.json).await,
-        Command::Forget { key } => holders::forget(&server.await?, &key, args.json).await,
-        Command::Queue { change: None } => queue::show(&server.await?, args.json).await,
-        Command::Queue { change: Some(change) } => queue::change(&server.await?, change, args.json).await,
-        Command::Schedules { change } => match change {
-            None => schedules::list(&server.await?, args.json).await,
-            Some(ScheduleChange::Retry { key }) => schedules::retry(&server.await?, &key, args.json).await,
+async fn operate(server: ServerArgs, command: OperatorCommand, json: bool) -> Result<Exit, CliError> {
+    if server.is_mysql() && !command.works_on_mysql() {
+        return Err(mysql::unsupported_command());
+    }
+    let server = server.connect();
+    match command {
+        OperatorCommand::List { prefix, older_than } => holders::list(&server.await?, &prefix, older_than, json).await,
+        OperatorCommand::Show { key, value } => show::run(&server.await?, &key, value, json).await,
+        OperatorCommand::Watch { prefix } => watch::run(&server.await?, &prefix, json).await,
+        OperatorCommand::Release { key, yes } => release::run(&server.await?, &key, yes, json).await,
+        OperatorCommand::Forget { key } => holders::forget(&server.await?, &key, json).await,
+        OperatorCommand::Queue { change: None } => queue::show(&server.await?, json).await,
+        OperatorCommand::Queue { change: Some(change) } => queue::change(&server.await?, change, json).await,
+        OperatorCommand::Schedules { change } => match change {
+            None => schedules::list(&server.await?, json).await,
+            Some(ScheduleChange::Retry { key }) => schedules::retry(&server.await?, &key, json).await,
         },
-        Command::Schema => {
+        OperatorCommand::Schema => {
             io::stdout().write_all(SCHEMA.as_bytes())?;
             Ok(Exit::Success)
         }
-        Command::Serve { port, allow_changes } => serve::run(server.await?, port, allow_changes).await,
+        OperatorCommand::Serve { port, allow_changes } => serve::run(server.await?, port, allow_changes).await,
     }
 }
 

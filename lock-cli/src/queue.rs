@@ -16,7 +16,8 @@ use crate::output::{Table, age, date, duration, print_line, printable, report, t
 use crate::server::Server;
 use crate::{CliError, Exit, QueueChange, confirm};
 
-/// The maximum number of unfinished jobs, of scheduled jobs, and of dead letters, listed per namespace.
+/// The maximum number of unfinished jobs, of scheduled jobs, and of dead letters, listed per
+/// namespace.
 const MAX_LISTED: u32 = 100;
 /// Jobs have no index by error, and scheduled jobs and dead letters none by key, so a search reads
 /// at most this many jobs of one state.

@@ -7,10 +7,10 @@ use std::{env, fmt};
 use clap::Args;
 use futures_util::stream::TryStreamExt;
 use lock_runtime::admin::{self, Namespaces, RESERVED_PREFIX, Search};
-use lock_runtime::{Key, LockError, LockManager};
+use lock_runtime::{Key, LockError, LockManager, LockManagerBuilder};
 
 use crate::holders::Held;
-use crate::{CliError, redacted_url};
+use crate::{CliError, mysql, redacted_url};
 
 const DEFAULT_NAMESPACE: &str = "lock:";
 /// The CLI scans this many keys to discover namespaces before it shows the first locks. Most
@@ -23,7 +23,8 @@ pub(crate) struct ServerArgs {
     /// The server URL that your services use, such as redis://127.0.0.1:6379
     #[arg(long, global = true)]
     url: Option<String>,
-    /// The namespace of the locks, such as shop: (default: all namespaces on the server)
+    /// The namespace of the locks, such as shop: (default: all namespaces; lock: for `run` and on
+    /// MySQL)
     #[arg(long, global = true)]
     namespace: Option<String>,
 }
@@ -40,11 +41,40 @@ pub(crate) struct Server {
 }
 
 impl ServerArgs {
-    /// Connects to the server given by the arguments or the environment. Empty variables count as
-    /// unset.
+    /// Connects as an operator, to the server given by the arguments or the environment.
     pub(crate) async fn connect(self) -> Result<Server, CliError> {
-        let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
-        let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
+        let first = admin::connect(self.builder().await?, &user()).await?;
+        let url = redacted_url::of(&self.url()?, variable);
+        let default = self.is_mysql().then(|| DEFAULT_NAMESPACE.to_owned());
+        let named = self.namespace().or(default);
+        let server = Server { url, named, first };
+        if !self.is_mysql() {
+            server.check_namespace().await?;
+        }
+        Ok(server)
+    }
+
+    /// Returns a builder for the specified namespace, or for the default one.
+    pub(crate) async fn builder(&self) -> Result<LockManagerBuilder, CliError> {
+        let url = self.url()?;
+        let builder = if mysql::is_url(&url) {
+            mysql::builder(&url).await?
+        } else {
+            LockManager::builder().url(url)
+        };
+        Ok(builder.namespace(self.namespace().as_deref().unwrap_or(DEFAULT_NAMESPACE)))
+    }
+
+    pub(crate) fn is_mysql(&self) -> bool {
+        self.url().is_ok_and(|url| mysql::is_url(&url))
+    }
+
+    fn namespace(&self) -> Option<String> {
+        self.namespace.clone().or_else(|| variable("LOCK_NAMESPACE"))
+    }
+
+    fn url(&self) -> Result<String, CliError> {
+        let Some(url) = self.url.clone().or_else(|| variable("LOCK_URL")) else {
             let missing = "no server specified; pass `--url redis://127.0.0.1:6379`, or set LOCK_URL";
             return Err(CliError::Usage(missing.to_owned()));
         };
@@ -53,16 +83,13 @@ impl ServerArgs {
                 "memory:// locks exist only inside one process, so the CLI cannot see them; pass the URL of a server";
             return Err(CliError::Usage(hidden.to_owned()));
         }
-        let named = self.namespace.or_else(|| variable("LOCK_NAMESPACE"));
-        let builder = LockManager::builder()
-            .url(&url)
-            .namespace(named.as_deref().unwrap_or(DEFAULT_NAMESPACE));
-        let first = admin::connect(builder, &user()).await?;
-        let url = redacted_url::of(&url, variable);
-        let server = Server { url, named, first };
-        server.check_namespace().await?;
-        Ok(server)
+        Ok(url)
     }
+}
+
+/// Empty variables count as unset.
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 impl Server {
@@ -107,6 +134,9 @@ impl Server {
     }
 
     pub(crate) fn in_namespace(&self, name: &str) -> Result<LockManager, CliError> {
+        if self.named.as_deref() == Some(name) {
+            return Ok(self.first.clone());
+        }
         Ok(self.all()?.manager(name)?)
     }
 

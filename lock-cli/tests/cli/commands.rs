@@ -58,6 +58,25 @@ async fn release_and_retry_find_the_namespace_on_postgres() {
     assert!(guard.release().await.unwrap_err().is_lost());
 }
 
+#[cfg(not(feature = "mysql"))]
+#[test]
+fn mysql_url_names_the_missing_feature() {
+    for arguments in [&["list"][..], &["run", "job", "--", "true"]] {
+        let refused = run("mysql://db/shop", arguments);
+        assert_eq!(refused.code, 2);
+        assert!(refused.errors.contains("--features mysql"), "{refused:?}");
+    }
+}
+
+#[test]
+fn mysql_store_lacks_the_other_commands() {
+    for command in ["watch", "queue", "schedules", "schema", "serve"] {
+        let refused = run("mysql://db/shop", &[command]);
+        assert_eq!(refused.code, 2);
+        assert!(refused.errors.contains("store lacks this command"), "{refused:?}");
+    }
+}
+
 #[test]
 fn schema_prints_sql_without_a_server() {
     assert_eq!(run("", &["schema"]).output, lock_runtime::postgres::SCHEMA);

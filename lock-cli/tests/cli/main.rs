@@ -10,6 +10,8 @@
 mod browser;
 mod commands;
 mod page;
+#[cfg(target_os = "linux")]
+mod run;
 mod schedules;
 mod show;
 mod support;

@@ -1,0 +1,84 @@
+//! The wrapper: the process that the user starts. It holds the lock until the command has ended.
+
+use std::io::{self, IsTerminal};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use lock_runtime::LockGuard;
+use rustix::io::Errno;
+use tokio::time::timeout;
+
+use super::acquire::Acquirer;
+use super::channel::Outcome;
+use super::failure::{Failure, say};
+use super::signals::Signals;
+use super::watchdog_handle::WatchdogHandle;
+use crate::run::RunArgs;
+use crate::server::ServerArgs;
+
+/// Whatever is not cleaned up on the server by then expires by itself.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) fn main(server: &ServerArgs, args: &RunArgs) -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let result = runtime
+        .map_err(Failure::Setup)
+        .and_then(|runtime| runtime.block_on(run(server, args)));
+    result.unwrap_or_else(|failure| failure.report())
+}
+
+async fn run(server: &ServerArgs, args: &RunArgs) -> Result<ExitCode, Failure> {
+    let acquirer = Acquirer::new(args)?;
+    let mut signals = Signals::catch()?;
+    // The watchdog starts first, so that its start uses none of the lease.
+    let watchdog = WatchdogHandle::spawn(args)?;
+    let locks = unless_interrupted(&mut signals, acquirer.connect(server)).await?;
+    let result = match unless_interrupted(&mut signals, acquirer.acquire(&locks)).await {
+        Ok(Some(guard)) => {
+            let outcome = watchdog.run(guard.lease(), &mut signals).await;
+            release(guard, outcome, args).await
+        }
+        Ok(None) => {
+            // Cron would mail this line from every machine but one.
+            if io::stderr().is_terminal() {
+                say(format_args!("skipped, because lock `{}` is held", args.key));
+            }
+            Ok(ExitCode::SUCCESS)
+        }
+        Err(failure) => Err(failure),
+    };
+    // An interrupted acquire may have left a lock, or a position in the wait queue.
+    let _ = timeout(SHUTDOWN_TIMEOUT, locks.shutdown(Duration::ZERO)).await;
+    result
+}
+
+async fn unless_interrupted<T>(
+    signals: &mut Signals,
+    step: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    // If a signal and the lock arrive together, the command must not start.
+    tokio::select! {
+        biased;
+        signal = signals.next() => Err(Failure::Interrupted(signal)),
+        result = step => result,
+    }
+}
+
+async fn release(guard: LockGuard, outcome: Option<Outcome>, args: &RunArgs) -> Result<ExitCode, Failure> {
+    let released = guard.release().await;
+    match (outcome.ok_or(Failure::WatchdogDied)?, released) {
+        (Outcome::TooLate, _) => Err(Failure::TooLate),
+        (Outcome::NotExecuted { errno }, _) => Err(Failure::NotExecuted(
+            args.command[0].clone(),
+            Errno::from_raw_os_error(errno),
+        )),
+        (_, Err(error)) if error.is_lost() => Err(error.into()),
+        (Outcome::Stopped, _) => Err(Failure::NotRenewed(args.key.clone())),
+        (Outcome::Exited { code }, released) => {
+            // The command has run under the lock, so an unconfirmed release must not make anyone
+            // repeat it.
+            released.unwrap_or_else(say);
+            Ok(code.into())
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! How `run` gets its lock, and keeps it.
+
+use std::process::Command;
+use std::time::Duration;
+
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::process::Piped;
+use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, eventually_blocking, until_waited_for};
+use rustix::process::Signal;
+
+use super::support::{CLI, SHORT_TTL, detached, finish, holding, signal, wrapper};
+use crate::support::web_1;
+
+const WAIT: &str = "--on-conflict retry --wait forever";
+
+fn try_run(url: &str, options: &str) -> Option<i32> {
+    wrapper(url, options, "true").output().unwrap().status.code()
+}
+
+#[distributed_lock(key = "job", manager = locks)]
+async fn try_run_in_function(locks: &LockManager, url: &str) -> Result<Option<i32>, LockError> {
+    Ok(try_run(url, ""))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_and_annotated_function_exclude_each_other() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let locks = web_1(&server).await;
+    let command = holding(&url, "");
+    assert!(try_run_in_function(&locks, &url).await.unwrap_err().is_conflict());
+    assert_eq!(finish(command), Some(0));
+    assert_eq!(try_run_in_function(&locks, &url).await.unwrap(), Some(75));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn distant_waiter_runs_with_a_greater_fence() {
+    let server = RedisServer::start();
+    let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(40));
+    let locks = web_1(&server).await;
+    let guard = locks.lock("job").acquire().await.unwrap();
+    let fence = u64::from(guard.fence());
+    let mut waiter = Piped::spawn(wrapper(&proxy.url(), WAIT, "echo $LOCK_FENCE"));
+    until_waited_for(&locks, "job").await;
+    guard.release().await.unwrap();
+    assert!(waiter.line().parse::<u64>().unwrap() > fence);
+    assert_eq!(finish(waiter), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signal_ends_the_wait_and_starts_nothing() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let _holder = holding(&url, "");
+    let waiter = Piped::spawn(wrapper(&url, WAIT, "echo started"));
+    until_waited_for(&web_1(&server).await, "job").await;
+    waiter.terminate();
+    let (status, lines) = waiter.finish();
+    assert_eq!((status.code(), lines.len()), (Some(143), 0));
+    assert_eq!(server.queue_length("job"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_does_not_start_with_an_expired_lease() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let locks = web_1(&server).await;
+    let holder = holding(&url, "");
+    // An attempt to start this program would end with 127, however fast a kill followed.
+    let mut command = detached(&url, CLI);
+    command.args(format!("run {WAIT} {SHORT_TTL} job -- /no/such/program").split(' '));
+    let waiter = Piped::spawn(command);
+    until_waited_for(&locks, "job").await;
+    let children = Command::new("pgrep").arg(format!("-P{}", waiter.id())).output();
+    let watchdog = str::from_utf8(&children.unwrap().stdout)
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap();
+    signal(watchdog, Signal::STOP);
+    finish(holder);
+    eventually("the watchdog's first deadline has passed", TIMEOUT, async || {
+        let since = locks.inspect("job").await.unwrap().and_then(|holder| holder.since());
+        since.and_then(|since| since.elapsed().ok()) > Some(Duration::from_secs(5))
+    })
+    .await;
+    signal(watchdog, Signal::CONT);
+    assert_eq!(finish(waiter), Some(69));
+}
+
+#[test]
+fn skip_waits_for_an_unavailable_server() {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(&server);
+    proxy.refuse(true);
+    let mut wrapper = Piped::spawn(wrapper(&proxy.url(), "--on-conflict skip", "echo started"));
+    eventually_blocking("it tries again", TIMEOUT, || proxy.refused() > 2);
+    proxy.refuse(false);
+    assert_eq!(wrapper.line(), "started");
+}
+
+#[test]
+fn command_outlasts_a_short_outage_and_its_ttl() {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(&server);
+    let mut wrapper = Piped::spawn(wrapper(&proxy.url(), "--ttl 6s", "echo ready; sleep 6"));
+    assert_eq!(wrapper.line(), "ready");
+    proxy.refuse(true);
+    proxy.cut();
+    let is_overdue = || server.ttl("lock:job") < Some(Duration::from_millis(3_900));
+    eventually_blocking("a renewal is overdue", TIMEOUT, is_overdue);
+    proxy.refuse(false);
+    assert_eq!(finish(wrapper), Some(0));
+}
+
+#[test]
+fn hold_at_least_outlasts_the_wrapper() {
+    let server = RedisServer::start();
+    let url = server.url();
+    assert_eq!(try_run(&url, "--hold-at-least 5m"), Some(0));
+    assert!(server.ttl("lock:job") > Some(Duration::from_secs(240)));
+}
+
+#[test]
+fn permits_limit_the_commands() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let _holders = [holding(&url, "--permits 2"), holding(&url, "--permits 2")];
+    assert_eq!(try_run(&url, "--permits 2"), Some(75));
+}
+
+#[test]
+fn shared_commands_exclude_only_a_writer_in_their_namespace() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let _readers = [holding(&url, "--shared"), holding(&url, "--shared")];
+    assert_eq!(try_run(&url, ""), Some(75));
+    assert_eq!(try_run(&url, "--namespace shop:"), Some(0));
+}

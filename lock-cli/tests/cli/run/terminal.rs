@@ -1,0 +1,93 @@
+//! `run` in an interactive shell.
+
+use std::io::Write as _;
+
+use lock_tests::process::Piped;
+use lock_tests::{RedisServer, TIMEOUT, eventually_blocking};
+
+use super::support::{CLI, SHORT_TTL, Stubborn, detached};
+
+const CTRL_C: &str = "\x03";
+const CTRL_Z: &str = "\x1a";
+
+struct Terminal(Piped);
+
+impl Terminal {
+    /// Types `distributed-lock run ARGUMENTS`.
+    fn run(url: &str, arguments: &str) -> Self {
+        let mut script = detached(url, "script");
+        script.args(["-qec", "exec bash --norc --noediting +o history -i", "/dev/null"]);
+        script.env("PROMPT_COMMAND", "echo code=$?.");
+        let mut terminal = Self(Piped::spawn(script));
+        terminal.expect("code=0.");
+        terminal.press(&format!("'{CLI}' run {arguments}\n"));
+        terminal
+    }
+
+    fn with_stubborn_command(url: &str) -> (Self, Stubborn) {
+        let command = Stubborn::new();
+        let terminal = Self::run(url, &format!("{SHORT_TTL} job -- {}", command.line()));
+        command.until_running();
+        (terminal, command)
+    }
+
+    fn press(&mut self, keys: &str) {
+        let input = self.0.child().stdin.as_mut().unwrap();
+        input.write_all(keys.as_bytes()).unwrap();
+    }
+
+    fn expect(&self, text: &str) {
+        eventually_blocking(text, TIMEOUT, || self.0.lines().concat().contains(text));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ctrl_c_leaves_no_survivor() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let (mut terminal, command) = Terminal::with_stubborn_command(&url);
+    terminal.press(CTRL_C);
+    assert_eq!(command.survivors(&url).await, 0);
+    terminal.expect("code=130.");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ctrl_z_leaves_no_survivor() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let (mut terminal, command) = Terminal::with_stubborn_command(&url);
+    terminal.press(CTRL_Z);
+    assert_eq!(command.survivors(&url).await, 0);
+    terminal.press("fg\n");
+    terminal.expect("code=76.");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closed_terminal_leaves_no_survivor() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let (terminal, command) = Terminal::with_stubborn_command(&url);
+    drop(terminal);
+    assert_eq!(command.survivors(&url).await, 0);
+}
+
+#[test]
+fn command_reads_the_terminal_after_a_short_ctrl_z() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let arguments = "job -- sh -c 'test -t 0 && echo in-$LOCK_KEY; read code; exit $code'";
+    let mut terminal = Terminal::run(&url, arguments);
+    terminal.expect("in-job");
+    terminal.press(CTRL_Z);
+    terminal.expect("Stopped");
+    terminal.press("fg\n7\n");
+    terminal.expect("code=7.");
+}
+
+#[test]
+fn stopping_leftovers_spares_the_rest_of_a_pipeline() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let terminal = Terminal::run(&url, "job -- sh -c 'sleep 120 & echo words' | sort | tr a-z A-Z");
+    terminal.expect("WORDS");
+}

@@ -1,0 +1,61 @@
+//! The `distributed-lock` program on MySQL and MariaDB. `cargo xtask mysql` runs this test.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+use std::process::Command;
+
+use lock_mysql::MySqlStore;
+use lock_runtime::LockManager;
+use lock_tests::TIMEOUT;
+use lock_tests::mysql::MySqlServer;
+use lock_tests::process::{Piped, command};
+
+fn program(url: &str, arguments: &str) -> Command {
+    let mut program = command(env!("CARGO_BIN_EXE_distributed-lock"));
+    program.env("LOCK_URL", url).env_remove("LOCK_NAMESPACE");
+    program.args(arguments.split(' '));
+    program
+}
+
+#[track_caller]
+fn assert_exit(url: &str, arguments: &str, code: i32, text: &str) {
+    let output = program(url, arguments).output().unwrap();
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{printed}");
+    assert!(
+        printed.contains(text) && !printed.contains("could not read"),
+        "{printed}"
+    );
+}
+
+/// One test, because a server is slow to start.
+#[tokio::test(flavor = "multi_thread")]
+async fn run_list_show_release_and_forget_work() {
+    let mut server = MySqlServer::start();
+    let url = server.url();
+
+    let mut holder = Piped::spawn(program(&url, "run --ttl 5m backup -- cat"));
+    holder.write_line("ready");
+    assert_eq!(holder.line(), "ready");
+    assert_exit(&url, "run backup -- true", 75, "is held");
+    assert_exit(&url, "run --shared backup -- true", 2, "does not support");
+    assert_exit(&url, "list", 0, "backup");
+    assert_exit(&url, "list --namespace shop", 0, "no matching lock");
+    assert_exit(&url, "show backup", 0, "distributed-lock run");
+    assert_exit(&url, "release backup --yes", 0, "released");
+    assert_eq!(holder.finish().0.code(), Some(76));
+    assert_exit(&url, "run --hold-at-least 5m backup -- printenv LOCK_KEY", 0, "backup");
+    assert_exit(&url, "run --on-conflict skip backup -- false", 0, "");
+
+    let store = MySqlStore::connect(&url).await.unwrap();
+    let locks = LockManager::builder().store(store).connect().await.unwrap();
+    let once = locks.lock("import").run_once(TIMEOUT * 10, async { Ok::<_, ()>(42) });
+    once.await.unwrap().unwrap();
+    assert_exit(&url, "show import --value", 0, "value: 42");
+    assert_exit(&url, "forget import", 0, "deleted");
+    assert_exit(&url, "show import", 1, "is not held");
+
+    server.kill();
+    assert_exit(&url, "run backup -- true", 69, "unavailable");
+    assert_exit(&url, "list", 3, "unavailable");
+}
