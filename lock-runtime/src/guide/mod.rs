@@ -63,6 +63,13 @@ pub mod jobs {}
 #[doc = include_str!("blocking.md")]
 pub mod blocking {}
 
+#[doc(alias = "crontab", alias = "flock")]
+/// Commands: a lock around a cron job, a migration, or any other program.
+///
+/// <!--
+#[doc = include_str!("commands.md")]
+pub mod commands {}
+
 /// Testing: in parallel, without a server, and without real delays.
 ///
 /// <!--
@@ -82,8 +89,8 @@ pub mod redis {}
 #[doc = include_str!("postgres.md")]
 pub mod postgres {}
 
-#[doc(alias = "etcd", alias = "kubernetes", alias = "sqlite")]
-/// Other stores: etcd, Kubernetes Leases, or your own in three methods.
+#[doc(alias = "etcd", alias = "kubernetes", alias = "mysql", alias = "sqlite")]
+/// Other stores: MySQL, etcd, Kubernetes Leases, or your own in three methods.
 ///
 /// <!--
 #[doc = include_str!("stores.md")]
