@@ -9,6 +9,7 @@ use sqlx::mysql::MySqlDatabaseError;
 pub(crate) const NO_SUCH_TABLE: u16 = 1146;
 pub(crate) const LOCK_WAIT_TIMEOUT: u16 = 1205;
 pub(crate) const DEADLOCK: u16 = 1213;
+pub(crate) const LOCK_NOWAIT: u16 = 3572;
 
 pub(crate) const USE_PRIMARY: &str = "connect to the primary, which accepts writes";
 pub(crate) const USE_ROW_FORMAT: &str = "set `binlog_format` to ROW or MIXED";
@@ -34,8 +35,8 @@ pub(crate) fn explain(error: Error) -> StoreError {
         ),
         (Some(1044 | 1049), _) => permanent("check the database in the URL, create it, and grant the user access"),
         (Some(1142 | 1143 | NO_SUCH_TABLE), _) => permanent(
-            "run `lock_mysql::SCHEMA` as a user who may create tables, and grant SELECT, INSERT, UPDATE and DELETE \
-             on its tables",
+            "run `lock_mysql::SCHEMA` (the file lock-mysql/src/schema.sql) as a user who may create tables, and \
+             grant SELECT, INSERT, UPDATE and DELETE on its tables",
         ),
         (Some(1406), _) => permanent("shorten the namespace; together with a key, it must fit into 2,048 bytes"),
         (Some(1665), _) => permanent(USE_ROW_FORMAT),

@@ -4,6 +4,10 @@
 //! connection share a message, and the round-trip time does not limit the number of leases. sqlx's
 //! pool cannot do that, and it adds two pings to each statement.
 //!
+//! A write that waits for a row would delay its whole message, and MySQL waits at least a second.
+//! So a *probe* comes first, which fails at once if the row is locked. The write then waits on one
+//! of the connections that are set aside for that.
+//!
 //! A statement that may have run is never sent again. The manager retries it, and then knows that
 //! the first attempt may have taken effect.
 
@@ -20,21 +24,25 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::connection::Connection;
-use crate::error::{DEADLOCK, LOCK_WAIT_TIMEOUT, explain, no_reply, number};
+use crate::error::{DEADLOCK, LOCK_NOWAIT, LOCK_WAIT_TIMEOUT, explain, no_reply, number};
+use crate::sql::LOCKS;
 
 /// The connections for each [`Class`]. The sweep has the sixteenth.
-const CONNECTIONS: [usize; 2] = [6, 9];
+const CONNECTIONS: [usize; 3] = [4, 8, 3];
 /// The statements of a message run one after the other, so this limits the delay of the last one.
 const MAX_STATEMENTS: usize = 32;
 /// A connection that is silent for this long counts as dead.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same for the probe of a renewal, which waits for no row and no disk. Its lease needs a new
+/// connection before it expires.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Firewalls and load balancers silently drop connections that are idle, often after a minute.
 const MAX_IDLE: Duration = Duration::from_secs(50);
 
 pub(crate) struct Pool {
     options: MySqlConnectOptions,
     /// One queue for each [`Class`].
-    queues: [Queue; 2],
+    queues: [Queue; 3],
     /// The unused connections with the time of their last use, the most recent one last.
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
@@ -44,6 +52,8 @@ pub(crate) struct Pool {
 pub(crate) enum Class {
     Renewal,
     Other,
+    /// A write whose row was locked.
+    Blocked,
 }
 
 pub(crate) struct Reply {
@@ -60,8 +70,10 @@ struct Queue {
 
 struct Request {
     statement: String,
-    /// Dropping this tells the caller that the outcome is unknown.
-    reply: oneshot::Sender<Result<Reply, StoreError>>,
+    /// True if `statement` begins with a probe whose reply has not arrived.
+    is_probing: bool,
+    /// `None` says that the row is locked. A drop says that the outcome is unknown.
+    reply: oneshot::Sender<Result<Option<Reply>, StoreError>>,
 }
 
 impl Pool {
@@ -78,8 +90,36 @@ impl Pool {
 
     /// Runs exactly one statement. If the future is dropped, the statement may still run.
     pub(crate) async fn send(self: &Arc<Self>, class: Class, statement: String) -> Result<Reply, StoreError> {
+        self.request(class, None, statement).await?.ok_or_else(no_reply)
+    }
+
+    /// Like [`send`](Self::send), for a write to the row of a lock. `key` is a literal.
+    pub(crate) async fn write(
+        self: &Arc<Self>,
+        class: Class,
+        key: &str,
+        statement: String,
+    ) -> Result<Reply, StoreError> {
+        let probe = format!("SELECT 1 FROM {LOCKS} WHERE name = {key} FOR UPDATE NOWAIT;");
+        match self.request(class, Some(probe), statement.clone()).await? {
+            Some(reply) => Ok(reply),
+            None => self.send(Class::Blocked, statement).await,
+        }
+    }
+
+    async fn request(
+        self: &Arc<Self>,
+        class: Class,
+        probe: Option<String>,
+        statement: String,
+    ) -> Result<Option<Reply>, StoreError> {
         let (reply, receiver) = oneshot::channel();
-        lock(&self.queues[class as usize].requests).push_back(Request { statement, reply });
+        let request = Request {
+            is_probing: probe.is_some(),
+            statement: probe.unwrap_or_default() + &statement,
+            reply,
+        };
+        lock(&self.queues[class as usize].requests).push_back(request);
         // A task does the work, so that a dropped caller does not affect the others in its message.
         tokio::spawn(Arc::clone(self).serve(class));
         receiver.await.map_err(|_| no_reply())?
@@ -96,7 +136,7 @@ impl Pool {
             };
             // The requests stay in the queue meanwhile, because another connection may become free.
             match timeout(REPLY_TIMEOUT, self.connection()).await {
-                Ok(Ok(mut connection)) => match queue.send_next(&mut connection).await {
+                Ok(Ok(mut connection)) => match queue.send_next(class, &mut connection).await {
                     Some(()) => lock(&self.idle).push((connection, Instant::now())),
                     // After a restart or a failover, the others are useless too, and each of them
                     // would fail another retry.
@@ -151,32 +191,45 @@ impl Queue {
     }
 
     /// Sends one message, and delivers its replies. Returns `None` if the connection is unusable.
-    async fn send_next(&self, connection: &mut Connection) -> Option<()> {
+    async fn send_next(&self, class: Class, connection: &mut Connection) -> Option<()> {
         let mut sent = self.take(connection.max_message_len());
         if sent.is_empty() {
             return Some(());
         }
         let statements: Vec<_> = sent.iter().map(|request| request.statement.as_str()).collect();
         let (mut replies, mut rows) = (connection.stream(statements.join(";")), Vec::new());
+        let mut limit = match class {
+            Class::Renewal => PROBE_TIMEOUT,
+            Class::Other | Class::Blocked => REPLY_TIMEOUT,
+        };
         let error = loop {
-            match timeout(REPLY_TIMEOUT, replies.try_next()).await.ok()? {
+            match timeout(mem::replace(&mut limit, REPLY_TIMEOUT), replies.try_next())
+                .await
+                .ok()?
+            {
                 Ok(Some(Either::Right(row))) => rows.push(row),
                 Ok(Some(Either::Left(result))) => {
                     let rows = mem::take(&mut rows);
-                    sent.pop_front()?.answer(Ok(Reply { rows, result }));
+                    if !mem::take(&mut sent.front_mut()?.is_probing) {
+                        sent.pop_front()?.answer(Ok(Some(Reply { rows, result })));
+                    }
                 }
                 Ok(None) => return sent.is_empty().then_some(()),
                 Err(error) => break error,
             }
         };
         let number = number(&error);
-        sent.pop_front()?.answer(Err(explain(error)));
+        let is_locked = matches!(number, Some(LOCK_NOWAIT | LOCK_WAIT_TIMEOUT | DEADLOCK));
+        match sent.pop_front()? {
+            request if request.is_probing && is_locked => request.answer(Ok(None)),
+            request => request.answer(Err(explain(error))),
+        }
         if number.is_some() {
             // The server has skipped the rest of the message.
             let mut requests = lock(&self.requests);
             sent.into_iter().rev().for_each(|request| requests.push_front(request));
         }
-        matches!(number, Some(LOCK_WAIT_TIMEOUT | DEADLOCK)).then_some(())
+        is_locked.then_some(())
     }
 
     fn fail_next(&self, error: &StoreError) {
@@ -192,7 +245,7 @@ impl Queue {
 }
 
 impl Request {
-    fn answer(self, reply: Result<Reply, StoreError>) {
+    fn answer(self, reply: Result<Option<Reply>, StoreError>) {
         // An error means that the caller has given up.
         let _ = self.reply.send(reply);
     }

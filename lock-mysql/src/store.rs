@@ -107,14 +107,20 @@ impl LockStore for MySqlStore {
                fence = IF(token = {token}, LAST_INSERT_ID(GREATEST(fence + 1, {CLOCK})), fence + LAST_INSERT_ID(0)),
                expires = IF(token = {token}, {expiry}, expires)"
         );
-        let fence = self.send(statement).await?.result.last_insert_id();
+        self.sweeper.keep_running();
+        let fence = self
+            .pool
+            .write(Class::Other, &key, statement)
+            .await?
+            .result
+            .last_insert_id();
         Ok((fence != 0).then(|| Fence::new(fence)))
     }
 
     async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
         let (key, is_holder, expiry) = (literal(key), is_holder(token), expiry(ttl));
         let statement = format!("UPDATE {LOCKS} SET expires = IF({is_holder}, {expiry}, expires) WHERE name = {key}");
-        self.pool.send(Class::Renewal, statement).await.map(ownership)
+        self.pool.write(Class::Renewal, &key, statement).await.map(ownership)
     }
 
     async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
@@ -123,7 +129,7 @@ impl LockStore for MySqlStore {
             "UPDATE {LOCKS} SET expires = IF({is_holder}, {CLOCK}, expires), token = NULLIF(token, {token})
              WHERE name = {key}"
         );
-        self.send(statement).await.map(ownership)
+        self.pool.write(Class::Other, &key, statement).await.map(ownership)
     }
 
     async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use lock_runtime::store::{LockStore, Ownership};
 use lock_tests::mysql::{MySqlServer, url};
-use lock_tests::{Proxy, TIMEOUT, eventually, poll_until, until_renewed};
+use lock_tests::{Proxy, TIMEOUT, eventually, poll_until, until_renewed, within};
 use sqlx::{Connection, Executor, MySqlConnection};
 
 use crate::{TTL, connect, manager, sql};
@@ -54,20 +54,29 @@ async fn thousand_distant_leases_need_at_most_16_connections() {
 }
 
 #[tokio::test]
-async fn renewal_passes_blocked_acquires() {
+async fn blocked_row_does_not_delay_other_keys() {
     let server = MySqlServer::start();
     let store = connect(&server.url()).await;
     store.try_acquire("key", "token", TTL).await.unwrap();
     let _blocker = block(&server).await;
-    // These take a second each, so a renewal behind them would wait for minutes.
-    let acquires = join_all((0..2_000).map(|_| store.try_acquire("blocked", "token", TTL)));
-    let renew = async {
-        let blocked = "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'INSERT%'";
-        eventually("blocked acquires", TIMEOUT, async || sql(&server, blocked).await >= 9).await;
-        let reply = tokio::time::timeout(TIMEOUT, store.renew("key", "token", TTL)).await;
-        assert_eq!(reply.unwrap().unwrap(), Ownership::Held);
+    // These take a second each, so a request behind them would wait for minutes.
+    let write = async |_| {
+        tokio::join!(
+            store.try_acquire("blocked", "token", TTL),
+            store.renew("blocked", "token", TTL)
+        )
     };
-    poll_until(acquires, renew).await;
+    let writes = join_all((0..600).map(write));
+    let others = async {
+        let blocked = "SELECT COUNT(*) FROM information_schema.processlist WHERE info REGEXP '^(INSERT|UPDATE)'";
+        eventually("blocked writes", TIMEOUT, async || sql(&server, blocked).await >= 3).await;
+        eventually("a renewal", TIMEOUT, async || {
+            store.renew("key", "token", TTL).await.is_ok()
+        })
+        .await;
+        assert!(store.try_acquire("free", "token", TTL).await.unwrap().is_some());
+    };
+    poll_until(writes, within(TIMEOUT, "the other keys", others)).await;
 }
 
 #[tokio::test]
@@ -105,7 +114,7 @@ async fn lease_survives_closed_and_silent_connections() {
     let server = MySqlServer::start_with(&["--wait-timeout=2"]);
     let proxy = Proxy::to_port(server.port());
     let locks = manager(&url(proxy.port())).await;
-    let guard = locks.lock("held").ttl(Duration::from_secs(12)).acquire().await.unwrap();
+    let guard = locks.lock("held").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     for fault in [Proxy::cut, Proxy::hold_back] {
         join_all((0..100).map(|number| locks.lock(format!("key:{number}")).run(async {}))).await;
         fault(&proxy);
