@@ -12,7 +12,11 @@ pub(crate) fn is_url(url: &str) -> bool {
 #[cfg(feature = "mysql")]
 pub(crate) async fn builder(url: &str) -> Result<LockManagerBuilder, CliError> {
     let store = lock_mysql::MySqlStore::connect(url).await;
-    let store = store.map_err(|error| lock_runtime::LockError::unavailable(error.to_string()))?;
+    let store = store.map_err(|error| match error.to_string() {
+        // As on the other backends, a wrong URL or login is not worth a retry.
+        text if error.is_permanent() => CliError::Usage(text),
+        text => lock_runtime::LockError::unavailable(text).into(),
+    })?;
     Ok(lock_runtime::LockManager::builder().store(store))
 }
 
@@ -24,7 +28,7 @@ pub(crate) async fn builder(_url: &str) -> Result<LockManagerBuilder, CliError> 
 
 /// Returns the error for a command that needs Redis or PostgreSQL.
 pub(crate) fn unsupported_command() -> CliError {
-    let lacking = "the MySQL store lacks this command; with the feature `mysql`, use `list`, `show`, `release`, \
+    let lacking = "the MySQL store lacks this command; use `list`, `show` (also for a schedule), `release`, \
                    `forget` or `run`";
     CliError::Usage(lacking.to_owned())
 }

@@ -55,6 +55,7 @@ async fn run_list_show_release_and_forget_work() {
     assert_exit(&url, "forget import", 0, "deleted");
     assert_exit(&url, "show import", 1, "is not held");
 
+    assert_exit("mysql://db", "run backup -- true", 2, "names no database");
     server.kill();
     assert_exit(&url, "run backup -- true", 69, "unavailable");
     assert_exit(&url, "list", 3, "unavailable");

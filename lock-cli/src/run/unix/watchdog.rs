@@ -111,14 +111,18 @@ impl Watchdog {
 
     /// Asks the processes to exit, and gives them as much time as is safe.
     async fn terminate(&mut self) {
-        self.tree.signal(Signal::TERM);
-        // After Ctrl-Z, they could not act on it.
-        self.tree.signal(Signal::CONT);
+        self.ask_to_exit(Signal::TERM);
         // The lease alone is no limit, because the wrapper may still renew it.
         let grace_end = now() + self.margins.terminate;
         while !self.tree.reap() && now() < grace_end && self.remaining() > self.margins.kill {
             self.next_event().await;
         }
+    }
+
+    fn ask_to_exit(&mut self, signal: Signal) {
+        self.tree.signal(signal);
+        // A stopped process could not act on it.
+        self.tree.signal(Signal::CONT);
     }
 
     async fn next_event(&mut self) {
@@ -129,7 +133,7 @@ impl Watchdog {
                 Some(Message::Deadline(deadline)) => self.deadline = deadline,
                 // Only the command knows what these mean, and they would kill its children.
                 Some(Message::Forward(signal @ (Signal::USR1 | Signal::USR2))) => self.tree.signal_command(signal),
-                Some(Message::Forward(signal)) => self.tree.signal(signal),
+                Some(Message::Forward(signal)) => self.ask_to_exit(signal),
                 Some(_) | None => self.has_wrapper = false,
             },
             _ = self.child_ended.recv() => {}

@@ -135,3 +135,13 @@ async fn killing_wrapper_and_watchdog_leaves_survivors() {
     signal(wrapper.id(), Signal::KILL);
     assert_eq!(command.survivors(&url).await, 5);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigterm_ends_stopped_command() {
+    let code = after(|wrapper, command, _| {
+        command.alive().into_iter().for_each(|id| signal(id, Signal::STOP));
+        wrapper.terminate();
+    })
+    .await;
+    assert_eq!(code, Some(143));
+}
