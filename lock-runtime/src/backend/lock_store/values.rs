@@ -86,8 +86,10 @@ impl ScheduleBackend for LockStoreBackend {
             let (old, now_ms) = try_join(self.get(Arc::clone(&key), &deadline), self.now_ms(&deadline)).await?;
             let text = format!("{} {now_ms} {}", record.number, record.text);
             let new = Some((text.into(), Duration::from_millis(record.retention_ms)));
-            let is_later = |old: &str| Record::parse(old).is_some_and(|old| old.number > record.number);
-            self.set_unless(key, old, new, is_later, &deadline).await.map(drop)
+            // A tick keeps its first success, also against a holder that was paused.
+            let least_kept = record.number + u64::from(record.kind != RecordKind::Success);
+            let stays = |old: &str| Record::parse(old).is_some_and(|old| old.number >= least_kept);
+            self.set_unless(key, old, new, stays, &deadline).await.map(drop)
         })
     }
 
