@@ -196,7 +196,8 @@ impl EtcdStore {
         Ok((held, is_written))
     }
 
-    /// Writes a key again, with a new lease. Returns false if the key has changed since it was read.
+    /// Writes a key again, with a new lease. Returns false if the key has changed since it was
+    /// read.
     async fn rewrite(&self, held: &KeyValue, value: &str, ttl: Duration) -> Result<bool, StoreError> {
         // Write only if the key is unchanged. Otherwise a delayed write could replace a newer lease
         // with one that expires sooner.

@@ -55,8 +55,8 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
         }
         None => function_path(name),
     };
-    // A macro cannot tell whether the `T` of `Orders<T>` is a parameter of the `impl`. If it is, the
-    // alias lets the compiler report that only once.
+    // A macro cannot tell whether the `T` of `Orders<T>` is a parameter of the `impl`. If it is,
+    // the alias lets the compiler report that only once.
     let self_type = queue
         .receiver
         .as_ref()

@@ -142,7 +142,8 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
             "scheme",
             format!(
                 "`{scheme}://` is not supported; use {}, or pass a store to `LockManager::builder().store(…)`: the \
-                 crates `lock-etcd` and `lock-kubernetes` have one, and `guide::stores` shows how to write your own",
+                 crates `lock-mysql`, `lock-etcd` and `lock-kubernetes` have one, and `guide::stores` shows how to \
+                 write your own",
                 schemes()
             ),
         )),

@@ -50,7 +50,7 @@ impl SqliteStore {
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             tx.execute("DELETE FROM locks WHERE expires_at < unixepoch('subsec')", [])?;
             tx.execute("DELETE FROM lock_values WHERE expires_at < unixepoch('subsec')", [])?;
-let output = work(&tx)?;
+            let output = work(&tx)?;
             tx.commit().map(|()| output)
         });
         task.await
@@ -132,7 +132,12 @@ impl LockStore for SqliteStore {
         self.transaction(move |tx| value(tx, &key)).await
     }
 
-    async fn compare_and_set(&self, key: &str, old: Option<&str>, new: Option<(&str, Duration)>) -> Result<bool, StoreError> {
+    async fn compare_and_set(
+        &self,
+        key: &str,
+        old: Option<&str>,
+        new: Option<(&str, Duration)>,
+    ) -> Result<bool, StoreError> {
         let (key, old) = (key.to_owned(), old.map(str::to_owned));
         let new = new.map(|(text, ttl)| (text.to_owned(), ttl.as_secs_f64()));
         self.transaction(move |tx| {

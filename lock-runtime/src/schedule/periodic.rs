@@ -87,7 +87,8 @@ impl LockRequest {
     ///
     /// The argument of `job` is the *tick*, the time at which the run was due. Ticks are the
     /// multiples of `period` since 1970 by the server's clock, so the replicas' clocks and start
-    /// times do not matter. The exception is a store [without a clock](crate::store::LockStore::now).
+    /// times do not matter. The exception is a store [without a
+    /// clock](crate::store::LockStore::now).
     ///
     /// ```
     /// # async fn delete_expired(_: std::time::SystemTime) -> Result<(), std::io::Error> { Ok(()) }

@@ -4,7 +4,8 @@ use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// A value of type `T` is stored as a `Box<T>`, so that it can also be looked up for an unsized `T`.
+/// A value of type `T` is stored as a `Box<T>`, so that it can also be looked up for an unsized
+/// `T`.
 #[derive(Clone, Default)]
 pub(crate) struct WorkerState(Arc<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>);
 

@@ -15,9 +15,9 @@ use crate::jobs::ticket::Ticket;
 ///
 /// With [`delay`](Self::delay) or [`at`](Self::at), the job is
 /// [`Scheduled`](crate::jobs::JobState::Scheduled) until it is due by the server's clock. It then
-/// joins the jobs of its key, at the back. Until then it holds up no call and no job, counts towards
-/// `max_jobs`, and can be cancelled. It is never coalesced. A time more than 100 years ahead is a
-/// [`LockError::InvalidOption`].
+/// joins the jobs of its key, at the back. Until then it holds up no call and no job, counts
+/// towards `max_jobs`, and can be cancelled. It is never coalesced. A time more than 100 years
+/// ahead is a [`LockError::InvalidOption`].
 ///
 /// ```
 /// use std::time::{Duration, SystemTime};

@@ -112,8 +112,8 @@ impl PreparedJob {
         self.due(Due::After(delay))
     }
 
-    /// Makes the job due at `time`, as [`Enqueue::at`](crate::jobs::Enqueue::at) does. The statement
-    /// fails for a time far more than 100 years ahead.
+    /// Makes the job due at `time`, as [`Enqueue::at`](crate::jobs::Enqueue::at) does. The
+    /// statement fails for a time far more than 100 years ahead.
     ///
     /// ```
     /// # fn example(job: lock_runtime::jobs::PreparedJob, deadline: std::time::SystemTime) {

@@ -85,8 +85,8 @@ impl LockManager {
 }
 
 impl Worker {
-    /// Sets the value for the methods with `self: &T`, and for all `#[state]` parameters of the type
-    /// `&T`. An `Arc<T>` also serves `&T`, unless the worker has a `T`.
+    /// Sets the value for the methods with `self: &T`, and for all `#[state]` parameters of the
+    /// type `&T`. An `Arc<T>` also serves `&T`, unless the worker has a `T`.
     ///
     /// There is one value for each type: a second one replaces the first.
     ///
