@@ -1,6 +1,6 @@
 //! `cron`: periodic jobs whose ticks are the planned times of a cron expression.
 
-use std::fmt::Display;
+use std::error::Error;
 use std::time::SystemTime;
 
 use croner::Cron;
@@ -59,7 +59,7 @@ impl LockRequest {
     where
         J: FnMut(SystemTime) -> F,
         F: Future<Output = Result<(), E>>,
-        E: Display,
+        E: Into<Box<dyn Error + Send + Sync>>,
     {
         // Parse now, so that the future does not borrow `expression` and can be spawned.
         let ticks = Calendar::parse(expression).map(|calendar| Ticks::Cron(Box::new(calendar)));

@@ -5,7 +5,7 @@
 //! backoff, and then tries to acquire the lock. The replica that gets it checks the records again,
 //! counts its attempt, runs the job, and records the outcome before it releases the lock.
 
-use std::fmt::Display;
+use std::error::Error;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -23,7 +23,7 @@ use crate::background::runtime::Deadline;
 use crate::candidate::{Candidate, until_shutdown};
 use crate::context::warnings::Warning;
 use crate::duration::millis;
-use crate::error::{LockError, storable};
+use crate::error::{LockError, storable, with_sources};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{self, run_while_held};
@@ -105,7 +105,7 @@ impl LockRequest {
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries until the next tick
     ///   is due, or up to [`attempts`](Self::attempts). The backoff starts at 1 s, and doubles up
     ///   to an hour. The lock is free in between. Failures are logged as warnings, and
-    ///   `distributed-lock schedules` shows the last one.
+    ///   `distributed-lock schedules` shows the last one, with its causes.
     /// - If a replica crashes after a run but before it has recorded the success, the run is
     ///   repeated.
     /// - During a shutdown, no new run starts. The current run has the grace period to finish.
@@ -138,7 +138,7 @@ impl LockRequest {
     pub async fn every<F, E>(self, period: Duration, job: impl FnMut(SystemTime) -> F) -> Result<(), LockError>
     where
         F: Future<Output = Result<(), E>>,
-        E: Display,
+        E: Into<Box<dyn Error + Send + Sync>>,
     {
         let ticks = if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(millis(period)) {
             let reason = format!(
@@ -198,7 +198,7 @@ pub(super) async fn run<F, E>(
 ) -> Result<(), LockError>
 where
     F: Future<Output = Result<(), E>>,
-    E: Display,
+    E: Into<Box<dyn Error + Send + Sync>>,
 {
     let redact = request.manager.0.context.redact_keys;
     let ended = async { run_schedule(Schedule::new(request, ticks)?, job).await }.await;
@@ -209,7 +209,7 @@ where
 async fn run_schedule<F, E>(mut schedule: Schedule, mut job: impl FnMut(SystemTime) -> F) -> Result<(), LockError>
 where
     F: Future<Output = Result<(), E>>,
-    E: Display,
+    E: Into<Box<dyn Error + Send + Sync>>,
 {
     let context = Arc::clone(schedule.candidate.context());
     loop {
@@ -236,8 +236,7 @@ where
                     return;
                 }
                 let time = UNIX_EPOCH + Duration::from_millis(attempt.tick_ms);
-                // `{error:#}` makes anyhow and eyre include the error's causes.
-                let running = async { job(time).await.map_err(|error| format!("{error:#}")) };
+                let running = async { job(time).await.map_err(|error| with_sources(&*error.into())) };
                 let caught = AssertUnwindSafe(running).catch_unwind().await;
                 outcome = Some(caught.unwrap_or_else(|_| Err("the job panicked".to_owned())));
             });

@@ -304,17 +304,27 @@ async fn error_that_ends_schedule_or_worker_is_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn last_failure_of_each_tick_is_logged_for_every_job() {
+async fn last_failure_of_each_tick_is_logged_with_its_cause_for_every_job() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("database failed")]
+    struct DatabaseFailed(#[source] std::io::Error);
+
     let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
     until_full_hour(&locks).await;
     for (number, attempts) in [2, u32::MAX].repeat(8).into_iter().enumerate() {
         let request = locks.lock(format!("gives up {number}.")).attempts(attempts);
-        spawn(request.every(MINUTE * 60, async |_| Err("no space left")));
+        spawn(request.every(MINUTE * 60, async |_| {
+            Err(DatabaseFailed(std::io::Error::other("no space left")))
+        }));
     }
     // Two ticks have passed, and the third has begun.
     sleep(MINUTE * 130).await;
     for (number, expected) in [3, 2].repeat(8).into_iter().enumerate() {
-        let texts = [&format!("gives up {number}."), "will not run again", "no space left"];
+        let texts = [
+            &format!("gives up {number}."),
+            "will not run again",
+            "database failed: no space left",
+        ];
         let logged = traces.events(|event| texts.iter().all(|text| event.fields.say(text)));
         assert_eq!(logged.len(), expected, "{number}");
     }
