@@ -2,6 +2,8 @@
 
 use std::error::Error;
 use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::duration::whole_millis;
@@ -12,7 +14,9 @@ use crate::key::{Key, Keys};
 ///
 /// The message names the lock and the usual remedy; each variant's documentation says more. Prefer
 /// the predicates, such as [`is_conflict`](Self::is_conflict), to a `match` on the variants: a new
-/// version may add variants.
+/// version may add variants. A `reason` of type `String` is for people, and its wording may change.
+/// [`holder`](Self::holder) tells who held a lock, and [`source`](Error::source) gives the error of
+/// a client library or of serde. Clones share that error.
 ///
 /// An error describes only the call that returned it. "The body did not run" means that call's
 /// body; a body that encloses the call may have done part of its work.
@@ -31,7 +35,7 @@ use crate::key::{Key, Keys};
 /// }
 /// assert_eq!(advice(&LockError::conflict("order:7")), "this body did not run, so try again later");
 /// ```
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
     /// Another caller holds the lock. The body did not run. Retry later, or let the call wait with
@@ -43,8 +47,8 @@ pub enum LockError {
     #[error(
         "{}lock `{key}` is held by {}; {}",
         after_waiting(*.waited),
-        held_by(.holder.as_deref()),
-        after_conflict(.holder.as_deref())
+        held_by(.holder.0.as_deref()),
+        after_conflict(.holder.0.as_deref())
     )]
     #[non_exhaustive]
     Conflict {
@@ -52,11 +56,10 @@ pub enum LockError {
         key: Key,
         /// How long the call waited.
         waited: Duration,
-        /// Who held the lock at the call's last attempt to acquire it, if the backend reported
-        /// that.
-        holder: Option<Box<Holder>>,
-        /// True if the call asked for one of several `permits`.
-        wanted_permit: bool,
+        #[doc(hidden)]
+        holder: Private<Option<Box<Holder>>>,
+        #[doc(hidden)]
+        wanted_permit: Private<bool>,
     },
     /// The backend did not reply, or it refused the request. It may be out of memory, read-only or
     /// still loading its data, or the database user may lack a permission. The body did not run.
@@ -70,8 +73,8 @@ pub enum LockError {
         key: Option<Key>,
         /// The cause, and what to check.
         reason: String,
-        /// The error of the client library, if there is one.
-        source: Option<Box<dyn Error + Send + Sync>>,
+        #[doc(hidden)]
+        source: Option<Source>,
     },
     /// The lease was lost before the body finished. The body was dropped or, if it finished after
     /// the loss, its result was discarded. The exception is a body that ends with a successful
@@ -96,14 +99,13 @@ pub enum LockError {
     ///
     /// If your code has no nested call, a macro such as `#[cached]` or `#[server]` has copied the
     /// function and its lock. Put `#[distributed_lock]` above that macro.
-    #[error("lock `{key}` is already held by an outer call{}", after_reentry(*.wants_more))]
+    #[error("lock `{key}` is already held by an outer call{}", after_reentry(.wants_more.0))]
     #[non_exhaustive]
     Reentered {
         /// The requested lock.
         key: Key,
-        /// True if the call needs more than the surrounding body holds: additional keys, or
-        /// exclusive access to a lock that the body shares with others.
-        wants_more: bool,
+        #[doc(hidden)]
+        wants_more: Private<bool>,
     },
     /// The call specifies no manager, and none is installed. Call
     /// [`install`](crate::LockManager::install) at application startup, or write `manager = …` in
@@ -201,19 +203,19 @@ pub enum LockError {
         key: Key,
         /// The name of the parameter.
         argument: &'static str,
-        /// The error of the argument's `Serialize` or `Deserialize` implementation.
-        source: Box<dyn Error + Send + Sync>,
+        #[doc(hidden)]
+        source: Source,
     },
     /// The backend does not support this option. No request was sent, and a retry cannot succeed.
-    #[error("the backend{} does not support {option}; use {backends}", for_key(.key.as_ref()))]
+    #[error("the backend{} does not support {}; use {}", for_key(.key.as_ref()), .option.0, .backends.0)]
     #[non_exhaustive]
     Unsupported {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
-        /// The name of the unsupported option or feature, as the error message shows it.
-        option: &'static str,
-        /// The URL schemes of the backends that support the option.
-        backends: &'static str,
+        #[doc(hidden)]
+        option: Private<&'static str>,
+        #[doc(hidden)]
+        backends: Private<&'static str>,
     },
     /// The cached result for this key belongs to a call with a different `fingerprint`. The body
     /// did not run.
@@ -244,9 +246,8 @@ pub enum LockError {
     UnreadableResult {
         /// The requested lock.
         key: Key,
-        /// Which function cached the result, the deserialization error, or why the earlier call
-        /// could not cache its value.
-        source: Box<dyn Error + Send + Sync>,
+        #[doc(hidden)]
+        source: Source,
     },
     /// The settings of a worker are wrong.
     #[cfg(feature = "queue")]
@@ -265,6 +266,34 @@ pub enum LockError {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
     },
+}
+
+/// Keeps a field out of the public API, because a variant cannot have private fields.
+#[derive(Clone)]
+pub struct Private<T>(pub(crate) T);
+
+impl<T: fmt::Debug> fmt::Debug for Private<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The shared cause of a [`LockError`]. Unlike a bare `Arc`, it is no `Error` itself, so `source()`
+/// returns the original, which can be downcast.
+pub(crate) type Source = Private<Arc<Box<dyn Error + Send + Sync>>>;
+
+impl From<Box<dyn Error + Send + Sync>> for Source {
+    fn from(error: Box<dyn Error + Send + Sync>) -> Self {
+        Self(Arc::new(error))
+    }
+}
+
+impl Deref for Source {
+    type Target = dyn Error + Send + Sync;
+
+    fn deref(&self) -> &Self::Target {
+        &**self.0
+    }
 }
 
 /// The source of an [`UnreadableResult`](LockError::UnreadableResult) that another function cached.
@@ -377,8 +406,13 @@ impl LockError {
     ) -> Self {
         let cause = source.as_ref().map(ToString::to_string).unwrap_or_default();
         let reason = reason.into().replace(&format!(" ({cause})"), "");
-        let source = source.filter(|_| !reason.contains(&cause));
+        let source = source.filter(|_| !reason.contains(&cause)).map(Source::from);
         Self::Unavailable { key, reason, source }
+    }
+
+    pub(crate) fn unsupported(key: Option<&Key>, option: &'static str, backends: &'static str) -> Self {
+        let (key, option, backends) = (key.cloned(), Private(option), Private(backends));
+        Self::Unsupported { key, option, backends }
     }
 
     pub(crate) fn invalid_option(key: Option<&Key>, option: &'static str, reason: impl Into<String>) -> Self {
@@ -474,7 +508,7 @@ impl LockError {
     #[must_use]
     pub fn holder(&self) -> Option<&Holder> {
         match self {
-            Self::Conflict { holder, .. } => holder.as_deref(),
+            Self::Conflict { holder, .. } => holder.0.as_deref(),
             _ => None,
         }
     }
@@ -486,12 +520,11 @@ impl LockError {
         let key = keys.all().get(index).unwrap_or(keys.first()).clone();
         let holder = holder.filter(StoredLock::is_known);
         let holder = holder.map(|stored| Box::new(Holder::of_conflict(key.clone(), stored)));
-        let wanted_permit = false;
         Self::Conflict {
             key,
             waited,
-            holder,
-            wanted_permit,
+            holder: Private(holder),
+            wanted_permit: Private(false),
         }
     }
 
@@ -627,6 +660,12 @@ mod tests {
         let text = |waited| LockError::held_by(&Key::from("a").into(), waited, None).to_string();
         assert!(text(Duration::from_micros(900)).starts_with("lock `a` is held by another caller; retry"));
         assert!(text(Duration::from_micros(40_900)).starts_with("gave up after 40ms: lock `a` is held by"));
+    }
+
+    #[test]
+    fn clone_has_the_original_source() {
+        let error = LockError::backend(None, "no reply", Some(std::io::Error::other("reset").into()));
+        assert!(error.clone().source().unwrap().is::<std::io::Error>());
     }
 
     #[test]

@@ -37,8 +37,15 @@
 //!         LockError::NoManager { .. } | LockError::AlreadyInstalled => false,
 //!         LockError::InvalidKey { .. } | LockError::InvalidUrl { .. } | LockError::InvalidOption { .. } => false,
 //!         LockError::QueueFull { .. } | LockError::JobTooLarge { .. } | LockError::Unstorable { .. } => false,
+//!         LockError::ResultMismatch { .. } | LockError::UnreadableResult { .. } => false,
 //!         LockError::Unsupported { .. } | LockError::InvalidWorker { .. } => false,
 //!     }
+//! }
+//! ```
+//!
+//! ```compile_fail,E0638
+//! fn is_dead(outcome: lock_runtime::jobs::JobOutcome) -> bool {
+//!     matches!(outcome, lock_runtime::jobs::JobOutcome::Dead { cause: _, error: _ })
 //! }
 //! ```
 

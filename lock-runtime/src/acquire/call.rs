@@ -631,7 +631,7 @@ impl<'a> AcquireCall<'a> {
         let waited = self.options.wait.holder.map(|_| self.now().since(self.limits.started));
         let mut error = LockError::held_by(self.keys, waited.unwrap_or_default(), holder);
         if let LockError::Conflict { wanted_permit, .. } = &mut error {
-            *wanted_permit = self.options.wants_permit;
+            wanted_permit.0 = self.options.wants_permit;
         }
         error
     }

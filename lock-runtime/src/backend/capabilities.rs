@@ -77,7 +77,11 @@ impl Capabilities {
         if self.has_single_keys_only && keys.are_several() {
             let backends = "a single key, or a store with one fencing token counter for all keys (see \
                 `LockStore::orders_fences_across_keys`)";
-            return Err(unsupported(Some(keys.first()), "several keys in one call", backends));
+            return Err(LockError::unsupported(
+                Some(keys.first()),
+                "several keys in one call",
+                backends,
+            ));
         }
         let count = keys.all().len();
         if let Some(max) = self.max_keys.filter(|max| count > *max) {
@@ -93,17 +97,16 @@ impl Capabilities {
     pub(crate) fn require_transactions(&self, key: &Key) -> Result<(), LockError> {
         if !self.has_transactions {
             let backends = "a `LockManager` connected to the transaction's PostgreSQL database";
-            return Err(unsupported(Some(key), "tied transactions or `PreparedJob`", backends));
+            return Err(LockError::unsupported(
+                Some(key),
+                "tied transactions or `PreparedJob`",
+                backends,
+            ));
         }
         Ok(())
     }
 }
 
 fn require<T>(part: Option<T>, key: Option<&Key>, option: &'static str) -> Result<T, LockError> {
-    part.ok_or_else(|| unsupported(key, option, ALL_BUT_REDLOCK))
-}
-
-fn unsupported(key: Option<&Key>, option: &'static str, backends: &'static str) -> LockError {
-    let key = key.cloned();
-    LockError::Unsupported { key, option, backends }
+    part.ok_or_else(|| LockError::unsupported(key, option, ALL_BUT_REDLOCK))
 }

@@ -77,7 +77,7 @@ impl BackendError {
             (BackendErrorKind::WrongType, Some(key)) => LockError::WrongType { key },
             (BackendErrorKind::Unsupported(method), key) => {
                 let (option, backends) = method.feature_and_stores();
-                LockError::Unsupported { key, option, backends }
+                LockError::unsupported(key.as_ref(), option, backends)
             }
             (_, key) => LockError::backend(key, self.reason, self.source),
         }

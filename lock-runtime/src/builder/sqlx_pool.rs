@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::backend::url::PoolAddress;
 
 /// A `PgPool` of sqlx 0.9 (feature `sqlx`) or of sqlx 0.8 (feature `sqlx-0_8`), for
-/// [`sqlx_pool`](crate::LockManagerBuilder::sqlx_pool).
+/// [`sqlx_pool`](crate::LockManagerBuilder::sqlx_pool). This trait is sealed.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a `PgPool` of a version of sqlx that lock-runtime has a feature enabled for",
     note = "enable the feature `sqlx` for sqlx 0.9, or `sqlx-0_8` for sqlx 0.8",

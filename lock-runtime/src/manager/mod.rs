@@ -26,7 +26,7 @@ use crate::backend::{BackendResult, BoxFuture, ForceRelease};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::{ManagerContext, default_owner};
-use crate::error::{LockError, LostReason};
+use crate::error::{LockError, LostReason, Private};
 use crate::fence::Fence;
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
@@ -366,9 +366,12 @@ impl LockManager {
             },
             Some(SurroundingLease::Covers(_)) => Err(LockError::Reentered {
                 key: key(),
-                wants_more: false,
+                wants_more: Private(false),
             }),
-            Some(SurroundingLease::Overlaps(key)) => Err(LockError::Reentered { key, wants_more: true }),
+            Some(SurroundingLease::Overlaps(key)) => Err(LockError::Reentered {
+                key,
+                wants_more: Private(true),
+            }),
         }
     }
 

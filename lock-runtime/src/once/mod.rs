@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use crate::acquire::Acquisition;
 use crate::backend::RecordKind;
 use crate::encoding::{EncodingError, ReadBack};
-use crate::error::{LockError, LostReason};
+use crate::error::{LockError, LostReason, Private};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::run_while_held;
@@ -90,7 +90,10 @@ impl LockManager {
         // `once` allows `permits = 1`, but its body must run alone.
         let wants_permit = options.permits.take().is_some();
         let Continue(mut resolved) = self.resolve(&mut keys, &options)? else {
-            return Err(LockError::Reentered { key, wants_more: false });
+            return Err(LockError::Reentered {
+                key,
+                wants_more: Private(false),
+            });
         };
         (resolved.accepts_result, resolved.wants_permit) = (true, wants_permit);
         let clock = self.0.acquirer(&key)?.clock();

@@ -123,9 +123,9 @@ impl ResultSpec {
         record: &str,
         decode: fn(&str) -> Result<T, EncodingError>,
     ) -> Result<T, LockError> {
-        let unreadable = |source| LockError::UnreadableResult {
+        let unreadable = |source: EncodingError| LockError::UnreadableResult {
             key: key.clone(),
-            source,
+            source: source.into(),
         };
         let fields: Fields = serde_json::from_str(record).map_err(|error| unreadable(error.into()))?;
         if let Some(other) = self.other_function(&fields) {

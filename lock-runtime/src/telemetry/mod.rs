@@ -209,7 +209,7 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
         key, waited, holder, ..
     } = error
     {
-        let holder = holder.as_deref();
+        let holder = holder.0.as_deref();
         let owner = holder.map(Holder::owner);
         let remaining_ms = holder.map(|holder| millis(holder.remaining()));
         let waited_ms = millis(*waited);

@@ -79,8 +79,8 @@ async fn overlong_key_returns_invalid_key() {
 }
 
 #[test]
-fn lock_error_is_send_sync_and_boxable() {
-    fn fits<E: std::error::Error + Send + Sync + 'static>() {}
+fn lock_error_is_clone_send_sync_and_boxable() {
+    fn fits<E: Clone + std::error::Error + Send + Sync + 'static>() {}
     fits::<LockError>();
     let boxed: Box<dyn std::error::Error + Send + Sync> = Key::new("k".repeat(2000)).unwrap_err().into();
     assert!(boxed.downcast_ref::<LockError>().is_some());

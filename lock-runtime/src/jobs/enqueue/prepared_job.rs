@@ -175,8 +175,8 @@ impl fmt::Debug for PreparedJob {
 }
 
 /// What `TiedTransaction::enqueue` accepts: the future of a function with
-/// `on_conflict = "queue"`, or a [`PreparedJob`].
-pub trait IntoJob {
+/// `on_conflict = "queue"`, or a [`PreparedJob`]. This trait is sealed.
+pub trait IntoJob: Sealed {
     #[doc(hidden)]
     fn into_job(self, tied: &Lease) -> Result<PreparedJob, LockError>;
 }
@@ -198,3 +198,10 @@ impl IntoJob for &PreparedJob {
         Ok(self.clone())
     }
 }
+
+/// Other crates cannot name this trait, so they cannot implement [`IntoJob`].
+pub trait Sealed {}
+
+impl<F: Future> Sealed for F {}
+impl Sealed for PreparedJob {}
+impl Sealed for &PreparedJob {}

@@ -93,7 +93,7 @@ pub(crate) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(K
     let arguments = call.arguments.0.map_err(|unstorable| LockError::Unstorable {
         key: key.clone(),
         argument: unstorable.name,
-        source: unstorable.error,
+        source: unstorable.error.into(),
     })?;
     let mut trace = HashMap::new();
     if let Some(propagation) = &settings.propagation {

@@ -20,6 +20,7 @@ pub enum JobOutcome {
     /// deleted the job.
     Cancelled,
     /// The job is a dead letter: it failed, and runs again only if you retry it.
+    #[non_exhaustive]
     Dead {
         /// The machine-readable reason.
         cause: FailureReason,

@@ -238,7 +238,9 @@ pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
 
 fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
     let (reason, source) = match error {
-        LockError::Unavailable { reason, source, .. } => (reason, source),
+        LockError::Unavailable { reason, source, .. } => {
+            (reason, source.and_then(|source| std::sync::Arc::into_inner(source.0)))
+        }
         error => (error.to_string(), Some(error.into())),
     };
     BackendError {
