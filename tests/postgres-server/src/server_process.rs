@@ -72,6 +72,9 @@ impl ServerProcess {
     pub(crate) fn command(&self, name: &str) -> Command {
         let mut command = Command::new(find_program(name));
         command.current_dir(&self.folder).env_clear().stdin(Stdio::null());
+        // Without a locale, Homebrew's build asks macOS for one, which starts a thread. PostgreSQL
+        // then exits with "postmaster became multithreaded during startup".
+        command.env("LC_ALL", "C");
         if geteuid().is_root() {
             command.uid(NOBODY).gid(NOBODY);
         }
