@@ -124,8 +124,8 @@ async fn batch_gives_same_replies_as_single_requests_without_table_scan() {
     let together = [requests.join(",")];
     effect(&together).await;
     database.sql(
-        "INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, state_at, stored_at, due_at, delay_ms, attempts) \
-         SELECT gen_random_uuid(), 'lock:', 'a', CASE WHEN n = 1 THEN '5 lock:job' ELSE n::text END, n, '', now(), now(), now(), 0, 1 \
+        "INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, state_at, stored_at, first_due_at, due_at, delay_ms, attempts) \
+         SELECT gen_random_uuid(), 'lock:', 'a', CASE WHEN n = 1 THEN '5 lock:job' ELSE n::text END, n, '', now(), now(), now(), now(), 0, 1 \
          FROM generate_series(1, 5000) n; \
          INSERT INTO distributed_lock.holder SELECT n, gen_random_uuid(), '', 'exclusive', 1, 1, false, 'infinity' FROM generate_series(1, 5000) n",
     );
@@ -262,8 +262,8 @@ async fn backlog_is_counted_without_reading_all_jobs() {
     let database = TestDatabase::new();
     let locks = connect(&database.url()).await;
     database.sql(
-        "INSERT INTO distributed_lock.job (id, namespace, key, position, is_new, payload, state_at, stored_at, due_at, delay_ms, attempts) \
-         SELECT gen_random_uuid(), 'lock:', 'a', n, n > 30000, '', now() + (n <= 7)::int * interval '1 day', now(), now(), 0, 1 \
+        "INSERT INTO distributed_lock.job (id, namespace, key, position, is_new, payload, state_at, stored_at, first_due_at, due_at, delay_ms, attempts) \
+         SELECT gen_random_uuid(), 'lock:', 'a', n, n > 30000, '', now() + (n <= 7)::int * interval '1 day', now(), now(), now(), 0, 1 \
          FROM generate_series(1, 30002) n; UPDATE distributed_lock.namespace SET jobs = 30000",
     );
     let counts = locks.queue().counts().await.unwrap();

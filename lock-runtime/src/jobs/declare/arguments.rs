@@ -174,8 +174,8 @@ impl Unreadable {
         Self {
             cause: FailureReason::MissingState,
             reason: format!(
-                "this worker cannot run `{path}`, which needs a value of type `{state}`; provide it, or an \
-                 `Arc` of exactly that type, with `manager.worker().state(…)`"
+                "this worker cannot run `{path}`, which needs a `#[state]` value of type `{state}` (or a `self`); \
+                 provide it, or an `Arc` of exactly that type, with `manager.worker().state(…)`"
             ),
         }
     }
