@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 
 use crate::servers::Kind;
 use crate::shell::Shell;
-use crate::{kubernetes, mysql, packages, servers};
+use crate::{baseline, kubernetes, mysql, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
@@ -80,6 +80,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         command.arg(task).arg("--folder").arg(&folder);
         if let Some(revision) = &flags.baseline {
             command.args(["--baseline", revision]);
+            command.arg("--baseline-root").arg(baseline::unpack(shell, revision)?);
         }
         if let Some(scenario) = &flags.only {
             command.args(["--only", scenario]);

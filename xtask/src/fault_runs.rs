@@ -2,18 +2,20 @@
 //! lines.
 
 use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use crate::shell::Shell;
-use crate::{accounts, packages, test};
+use crate::{accounts, baseline, packages, test};
 
 /// Runs the deterministic simulation, in an optimized build.
 ///
 /// # Errors
 /// When the build fails, or the simulation finds a violation.
 pub(crate) fn simulation(shell: &Shell, arguments: &[OsString]) -> Result<()> {
-    run(shell, "lock-sim", "simulation", arguments)
+    let mut command = shell.cargo(["run", "--profile", "simulation", "--package", "lock-sim", "--"]);
+    shell.run(command.args(arguments))
 }
 
 /// Runs the chaos tests, which inject faults into real servers and processes.
@@ -29,7 +31,46 @@ pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
         packages::REDIS
     };
     packages::missing(shell, servers).provide(shell)?;
-    run(shell, "lock-chaos", "release", arguments)
+    let (revision, arguments) = split_baseline(arguments)?;
+    let baseline = revision.map(|revision| baseline::unpack(shell, revision)).transpose()?;
+    let ours = build_chaos(shell, shell.root(), &shell.target())?;
+    let Some(root) = baseline else {
+        return shell.run(shell.command(ours).args(arguments));
+    };
+    let theirs = build_chaos(shell, &root, &root.join("target"))?;
+    let run =
+        |parent: &Path, other: &Path| shell.run(shell.command(parent).args(&arguments).arg("--baseline").arg(other));
+    run(&ours, &theirs)?;
+    // Only the parent process enqueues, and each revision must run the jobs of the other.
+    if arguments.first().is_some_and(|task| *task == "soak") {
+        println!("\nOnce more, with the baseline as the revision that enqueues.");
+        run(&theirs, &ours)?;
+    }
+    Ok(())
+}
+
+/// Returns the value of `--baseline`, and the other arguments.
+fn split_baseline(arguments: &[OsString]) -> Result<(Option<&str>, Vec<&OsString>)> {
+    let (mut revision, mut others) = (None, Vec::new());
+    let mut arguments = arguments.iter();
+    while let Some(argument) = arguments.next() {
+        if argument == "--baseline" {
+            let value = arguments.next().and_then(|value| value.to_str());
+            revision = Some(value.context("write a git revision after `--baseline`")?);
+        } else if let Some(value) = argument.to_str().and_then(|text| text.strip_prefix("--baseline=")) {
+            revision = Some(value);
+        } else {
+            others.push(argument);
+        }
+    }
+    Ok((revision, others))
+}
+
+/// Builds the chaos tests of the workspace at `root`, and returns their program.
+fn build_chaos(shell: &Shell, root: &Path, target: &Path) -> Result<PathBuf> {
+    let mut command = shell.cargo(["build", "--release", "--package", "lock-chaos"]);
+    shell.run(command.current_dir(root).env("CARGO_TARGET_DIR", target))?;
+    Ok(target.join("release/lock-chaos"))
 }
 
 /// Runs the payment service of the example `accounts` against clients that hang up.
@@ -50,9 +91,4 @@ pub(crate) fn payments(shell: &Shell, count: u32) -> Result<()> {
             .arg(programs.join("chaos-service"))
             .arg(count.to_string()),
     )
-}
-
-fn run(shell: &Shell, program: &str, profile: &str, arguments: &[OsString]) -> Result<()> {
-    let mut command = shell.cargo(["run", "--profile", profile, "--package", program, "--"]);
-    shell.run(command.args(arguments))
 }

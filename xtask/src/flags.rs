@@ -45,8 +45,8 @@ pub(crate) enum Task {
     /// Run the deterministic simulation: --seeds N, or --seed S --trace for one run
     #[command(disable_help_flag = true)]
     Sim(Forwarded),
-    /// Break real servers under real processes: --minutes N --topology T --rtt 40ms; or postgres,
-    /// soak, scale
+    /// Break real servers under real processes: --minutes N --topology T --rtt 40ms --baseline REV;
+    /// or postgres, soak, scale
     #[command(disable_help_flag = true)]
     Chaos(Forwarded),
     /// Send payments to a service with axum and sqlx, from clients that hang up, and kill its

@@ -1,6 +1,7 @@
 //! `cargo xtask …`: the only entry point for development tasks.
 
 mod accounts;
+mod baseline;
 mod bench;
 mod changes;
 mod ci;

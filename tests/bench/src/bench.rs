@@ -47,6 +47,11 @@ impl Bench {
         self.options.baseline.as_deref()
     }
 
+    /// The sources of that revision.
+    pub(crate) fn baseline_root(&self) -> Option<&Path> {
+        self.options.baseline_root.as_deref()
+    }
+
     /// The folder for the results.
     pub(crate) fn folder(&self) -> &Path {
         &self.options.folder

@@ -44,35 +44,22 @@ impl Measurement {
 
 /// Returns the program for a variant: that of the baseline, or else that of the working tree.
 pub(crate) fn program(bench: &Bench, variant: &str) -> Result<PathBuf> {
-    match bench.baseline().filter(|_| variant == BASELINE) {
-        Some(revision) => baseline(bench, revision),
+    match bench.baseline_root().filter(|_| variant == BASELINE) {
+        Some(root) => baseline(bench, root),
         None => Ok(std::env::current_exe()?.with_file_name("lock-bench-calls")),
     }
 }
 
-/// Builds the program against the library at a git revision, unless it is up to date.
-fn baseline(bench: &Bench, revision: &str) -> Result<PathBuf> {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let git = |arguments: &[&str]| {
-        let mut git = Command::new("git");
-        git.current_dir(&repository).args(arguments);
-        git
-    };
-    // A branch may move between two runs, so the folder is named after the commit.
-    let commit = run(&mut git(&["rev-parse", "--verify", &format!("{revision}^{{commit}}")]))?;
-    // The path must be absolute, because git and cargo run in other directories.
-    let folder = std::path::absolute(bench.folder().join(&commit))?;
-    let library = folder.join("library");
-    if !library.join("Cargo.toml").exists() {
-        bench.log(&format!("building {revision}, which takes a few minutes"));
-        fs::create_dir_all(&library)?;
-        let archive = folder.join("library.tar");
-        run(git(&["archive", &commit, "-o"]).arg(&archive))?;
-        run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&library))?;
+/// Builds the program against the library of the workspace at `root`, unless it is up to date.
+fn baseline(bench: &Bench, root: &Path) -> Result<PathBuf> {
+    // The path must be absolute, because cargo runs in another directory.
+    let root = std::path::absolute(root)?;
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/bin/lock-bench-calls/main.rs");
+    let package = root.join("lock-bench-baseline");
+    if !package.exists() {
+        bench.log("building the baseline, which takes a few minutes");
+        fs::create_dir(&package)?;
     }
-    let source = repository.join("tests/bench/src/bin/lock-bench-calls/main.rs");
-    let package = folder.join("package");
-    fs::create_dir_all(&package)?;
     let manifest = format!(
         r#"[workspace]
 
@@ -85,7 +72,7 @@ name = "lock-bench-baseline"
 path = {source:?}
 
 [dependencies]
-lock-runtime = {{ path = "../library/lock-runtime", features = ["postgres"] }}
+lock-runtime = {{ path = "../lock-runtime", features = ["postgres"] }}
 anyhow = "1"
 serde = {{ version = "1", features = ["derive"] }}
 serde_json = "1"
@@ -94,20 +81,20 @@ tokio = {{ version = "1", features = ["rt-multi-thread", "macros", "sync", "time
     );
     fs::write(package.join("Cargo.toml"), manifest)?;
     if !package.join("Cargo.lock").exists() {
-        fs::copy(library.join("Cargo.lock"), package.join("Cargo.lock"))?;
+        fs::copy(root.join("Cargo.lock"), package.join("Cargo.lock"))?;
     }
-    let target = folder.join("target");
+    let target = root.join("target");
     let mut cargo = Command::new("cargo");
     cargo.current_dir(&package).env("CARGO_TARGET_DIR", &target);
     run(cargo.args(["build", "--release"]))?;
     Ok(target.join("release/lock-bench-baseline"))
 }
 
-/// Returns what the command has printed.
-fn run(command: &mut Command) -> Result<String> {
+/// Shows what the command has printed only if it fails.
+fn run(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    Ok(())
 }
 
 /// Returns an unused namespace, so that a plan does not see what earlier ones left on the server.

@@ -29,6 +29,9 @@ pub(crate) struct Options {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) rtt: Option<Duration>,
     /// Compare the scenarios `calls`, `busy` and `jobs` with this git revision
-    #[arg(long, value_name = "REV")]
+    #[arg(long, value_name = "REV", requires = "baseline_root")]
     pub(crate) baseline: Option<String>,
+    /// Where xtask has unpacked that revision
+    #[arg(long, value_name = "FOLDER")]
+    pub(crate) baseline_root: Option<PathBuf>,
 }

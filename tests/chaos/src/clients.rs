@@ -1,7 +1,6 @@
 //! Starts, kills, pauses and stops the client processes.
 
 use std::io::{BufRead as _, BufReader};
-use std::path::PathBuf;
 use std::process::{ChildStdin, Stdio};
 use std::sync::Arc;
 use std::thread;
@@ -10,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use fastrand::Rng;
 use lock_tests::platform;
-use lock_tests::process::{self, Owned};
+use lock_tests::process::Owned;
 
 use crate::flags::Plan;
-
 use crate::record::Shared;
+use crate::revisions::{Revision, Revisions};
 
 /// The timeout for a client to exit. A call waits up to 2 s, an acquire may take 5 s to fail, and a
 /// body and a shutdown take 4 s each.
@@ -22,7 +21,7 @@ const FINISH: Duration = Duration::from_secs(40);
 
 /// All clients of a run.
 pub(crate) struct Clients {
-    program: PathBuf,
+    revisions: Revisions,
     /// The arguments of every client, except the seed.
     arguments: Vec<String>,
     record: Arc<Shared>,
@@ -34,31 +33,32 @@ pub(crate) struct Clients {
 
 struct Client {
     number: u32,
+    revision: Revision,
     process: Owned,
     /// Closing it tells the client to finish.
     input: Option<ChildStdin>,
 }
 
 impl Clients {
-    pub(crate) fn new(plan: &Plan, url: &str, resource: &str, seeds: Rng, record: Arc<Shared>) -> Result<Clients> {
+    pub(crate) fn new(plan: &Plan, url: &str, resource: &str, seeds: Rng, record: Arc<Shared>) -> Clients {
         let tasks = plan.tasks.to_string();
         let mut arguments = vec!["client", "--url", url, "--resource", resource, "--tasks", &tasks];
         if plan.without_fences {
             arguments.push("--without-fences");
         }
-        Ok(Clients {
-            program: std::env::current_exe().context("where is this program?")?,
+        Clients {
+            revisions: plan.revisions.clone(),
             arguments: arguments.into_iter().map(str::to_owned).collect(),
             record,
             seeds,
             next: 0,
             running: Vec::new(),
-        })
+        }
     }
 
     /// Starts another client.
-    pub(crate) fn start(&mut self) -> Result<()> {
-        let mut command = process::command(&self.program);
+    pub(crate) fn start(&mut self, revision: Revision) -> Result<()> {
+        let mut command = self.revisions.command(revision)?;
         command
             .args(&self.arguments)
             .args(["--seed", &self.seeds.u64(..).to_string()])
@@ -75,11 +75,16 @@ impl Clients {
             for line in BufReader::new(output).lines() {
                 let Ok(line) = line else { break };
                 let parsed = serde_json::from_str(&line).ok();
-                record.lock().record_line(number, parsed, &line);
+                record.lock().record_line(number, revision, parsed, &line);
             }
             record.lock().gone(number, platform::now());
         });
-        self.running.push(Client { number, process, input });
+        self.running.push(Client {
+            number,
+            revision,
+            process,
+            input,
+        });
         Ok(())
     }
 
@@ -92,7 +97,7 @@ impl Clients {
         // Record the kill first, or the end of the output would count as a crash.
         self.record.lock().killed(victim.number);
         victim.process.kill();
-        self.start()
+        self.start(victim.revision)
     }
 
     /// Pauses a random client for `length`.

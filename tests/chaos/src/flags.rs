@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, value_parser};
 use lock_tests::Proxy;
 
+use crate::revisions::Revisions;
 use crate::servers::{Fault, Topology};
 use crate::{partial, payments, postgres, soak};
 
@@ -56,6 +57,8 @@ pub(crate) struct Plan {
     pub(crate) topology: Topology,
     #[command(flatten)]
     pub(crate) distance: Distance,
+    #[command(flatten)]
+    pub(crate) revisions: Revisions,
     /// Repeat the faults of the run that printed this seed
     #[arg(long, default_value_t = fastrand::u64(..), hide_default_value = true)]
     pub(crate) seed: u64,

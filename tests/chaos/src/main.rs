@@ -18,7 +18,7 @@ mod payments;
 mod postgres;
 mod protocol;
 mod record;
-
+mod revisions;
 mod run;
 mod servers;
 mod soak;

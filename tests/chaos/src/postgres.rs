@@ -17,12 +17,13 @@ use lock_runtime::LockManager;
 use lock_runtime::postgres::Tie;
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::Proxy;
-use lock_tests::process::{Owned, command};
+use lock_tests::process::Owned;
 use tokio_postgres::NoTls;
 use tokio_postgres::types::Type;
 
 use crate::flags::{Distance, Length};
 use crate::overload;
+use crate::revisions::Revisions;
 
 const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const LOOPBACK_TTL: Duration = Duration::from_millis(300);
@@ -45,6 +46,8 @@ pub(crate) struct Plan {
     pgbouncer: bool,
     #[command(flatten)]
     distance: Distance,
+    #[command(flatten)]
+    revisions: Revisions,
 }
 
 /// The arguments of a client process.
@@ -60,12 +63,16 @@ pub(crate) fn run(plan: &Plan) -> Result<()> {
     server.set("track_commit_timestamp", "on");
     server.sql(
         "SET ROLE shop; CREATE TABLE updates (counter text, value bigint, fence bigint, handed_off bool,
-           began timestamptz DEFAULT now());
+           began timestamptz DEFAULT now(), revision text DEFAULT current_setting('application_name'));
          CREATE SEQUENCE served;
          CREATE INDEX ON updates (counter, value)",
     );
     break_things(&mut server, plan)?;
-    report(&server)
+    report(&server)?;
+    plan.revisions.check_both_worked("tied commits", |revision| {
+        let count = format!("SELECT count(*) FROM updates WHERE counter LIKE 'tied%' AND revision = '{revision:?}'");
+        Ok(server.sql(&count).parse()?)
+    })
 }
 
 fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
@@ -75,13 +82,17 @@ fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
     let url = server.url_at(proxy.as_ref().map_or(port, Proxy::port));
     // The ttl must cover the round trips of the acquire and of the first renewal.
     let ttl = LOOPBACK_TTL + 4 * plan.distance.rtt;
-    let (program, length) = (std::env::current_exe()?, plan.length.get());
-    let start = || {
-        let mut client = command(&program);
+    let length = plan.length.get();
+    let start = |revision| {
+        let mut client = plan.revisions.command(revision)?;
+        let url = format!("{url}?application_name={revision:?}");
         client.args(["postgres-client", &url, &humantime::format_duration(ttl).to_string()]);
-        Owned::spawn(client)
+        anyhow::Ok(Owned::spawn(client))
     };
-    let mut clients: [Owned; CLIENTS] = std::array::from_fn(|_| start());
+    let mut clients = Vec::new();
+    for revision in plan.revisions.alternate().take(CLIENTS) {
+        clients.push((revision, start(revision)?));
+    }
     let (began, mut faults) = (Instant::now(), BTreeMap::<_, u32>::new());
     // On a busy machine, a run is extended up to ten times until it is conclusive.
     let continues = |server: &PostgresServer| {
@@ -90,7 +101,8 @@ fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
     };
     while continues(server) {
         sleep(Duration::from_millis(fastrand::u64(200..900)));
-        let (client, pause) = (&mut clients[fastrand::usize(..CLIENTS)], ttl * fastrand::u32(1..5));
+        let (revision, client) = &mut clients[fastrand::usize(..CLIENTS)];
+        let pause = ttl * fastrand::u32(1..5);
         ensure!(client.ended().is_none(), "a client has crashed");
         let fault = match (fastrand::u32(..20), &mut pooler) {
             (0, _) => {
@@ -119,7 +131,7 @@ fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
                 "kill the pooler"
             }
             (5 | 6, _) => {
-                *client = start();
+                *client = start(*revision)?;
                 "kill a client"
             }
             _ => {

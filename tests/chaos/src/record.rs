@@ -7,6 +7,7 @@ use lock_tests::holds::{Hold, Violations};
 
 use crate::client::{EXPORT, PERMITS};
 use crate::protocol::Line;
+use crate::revisions::Revision;
 
 /// The number of unexpected errors whose text is kept.
 const KEPT: usize = 20;
@@ -25,6 +26,7 @@ impl Shared {
 #[derive(Default)]
 pub(crate) struct Record {
     pub(crate) acquired: u64,
+    pub(crate) acquired_by: HashMap<Revision, usize>,
     pub(crate) served: u64,
     pub(crate) conflicts: u64,
     pub(crate) unknowns: u64,
@@ -80,7 +82,7 @@ impl Record {
     }
 
     /// Records a client's message. `line` is `None` if `text` did not parse.
-    pub(crate) fn record_line(&mut self, client: u32, line: Option<Line>, text: &str) {
+    pub(crate) fn record_line(&mut self, client: u32, revision: Revision, line: Option<Line>, text: &str) {
         match line {
             Some(Line::Started {
                 id,
@@ -90,6 +92,7 @@ impl Record {
                 granted,
             }) => {
                 self.acquired += 1;
+                *self.acquired_by.entry(revision).or_default() += 1;
                 let hold = Hold {
                     fence,
                     requested,
@@ -200,7 +203,7 @@ mod tests {
     }
 
     fn record_line(record: &mut Record, client: u32, line: Line) {
-        record.record_line(client, Some(line), "");
+        record.record_line(client, Revision::Own, Some(line), "");
     }
 
     #[test]

@@ -31,9 +31,9 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     let counters = RedisServer::start();
     let mut servers = plan.topology.start(plan.distance.rtt)?;
     let record = Arc::new(Shared::default());
-    let mut clients = Clients::new(plan, &servers.url(), &counters.url(), seeds.fork(), Arc::clone(&record))?;
-    for _ in 0..plan.clients {
-        clients.start()?;
+    let mut clients = Clients::new(plan, &servers.url(), &counters.url(), seeds.fork(), Arc::clone(&record));
+    for revision in plan.revisions.alternate().take(plan.clients.into()) {
+        clients.start(revision)?;
     }
 
     let start = Instant::now();
@@ -57,7 +57,10 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
         },
         left_over,
     };
-    Ok(table::report(plan, took, &record, &findings))
+    let has_passed = table::report(plan, took, &record, &findings);
+    let acquired = |revision| Ok(record.acquired_by.get(&revision).copied().unwrap_or(0));
+    plan.revisions.check_both_worked("acquisitions", acquired)?;
+    Ok(has_passed)
 }
 
 /// Runs the two nemesis threads, and prints the progress.
@@ -72,6 +75,10 @@ fn inject_faults(
     let mut faults = servers.faults().to_vec();
     faults.retain(|fault| plan.faults.is_empty() || plan.faults.contains(fault));
     ensure!(!faults.is_empty(), "this topology has none of these faults");
+    if plan.revisions.are_mixed() && plan.faults.is_empty() {
+        // These faults excuse overlaps, and would hide revisions that do not exclude each other.
+        faults.retain(|fault| !servers.lossy_faults().contains(fault));
+    }
     let (for_servers, for_clients) = (seeds.fork(), seeds.fork());
     let stop = AtomicBool::new(false);
     let span = Span::new(length, &stop);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum, value_parser};
 
 use crate::flags::Distance;
+use crate::revisions::Revisions;
 
 /// The options of a soak run.
 #[derive(Args, Debug, Clone)]
@@ -32,6 +33,8 @@ pub(crate) struct Plan {
     pub(crate) max_lateness: Duration,
     #[command(flatten)]
     pub(crate) distance: Distance,
+    #[command(flatten)]
+    pub(crate) revisions: Revisions,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

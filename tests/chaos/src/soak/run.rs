@@ -17,8 +17,7 @@ use super::check::{JobId, check};
 use super::delayed::Delayed;
 use super::flags::{Plan, Servers};
 use super::functions::{SoakError, crash, fail, rebuild, step};
-use super::log::Log;
-
+use super::log::{Event, Log};
 use super::workers::Workers;
 
 /// The number of tasks that enqueue.
@@ -64,7 +63,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         let some = guards.drain(..guards.len().min(PRODUCERS as usize));
         try_join_all(some.map(LockGuard::release)).await?;
     }
-    let mut workers = Workers::start(plan.workers, url, log_server.url(), log.clone())?;
+    let mut workers = Workers::start(plan, url, log_server.url(), log.clone())?;
     let started = Instant::now();
     let indexes = plan.calls.div_ceil(JOBS_PER_INDEX);
     let changes = tokio::spawn(change_indexes(locks.clone(), log.clone(), indexes));
@@ -154,6 +153,11 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     for (name, count) in must_be_zero {
         row(&format!("{name} (must be 0)"), &count);
     }
+    plan.revisions.check_both_worked("completed runs", |revision| {
+        let is_its_run =
+            |event: &&Event| matches!(event, Event::Ended { worker, .. } if workers.revision_of(*worker) == revision);
+        Ok(events.iter().filter(is_its_run).count())
+    })?;
     ensure!(
         plan.callers == 0 || cancelled_under_lock > 0,
         "no waiting job was cancelled; use more jobs or callers"

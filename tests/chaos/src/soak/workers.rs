@@ -1,19 +1,25 @@
 //! The worker processes: started, killed at random, and replaced.
 
+use std::collections::HashMap;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use lock_tests::process::{self, Owned};
+use anyhow::{Result, ensure};
+use lock_tests::process::Owned;
 
+use super::flags::Plan;
 use super::log::Log;
+use crate::revisions::{Revision, Revisions};
 
 pub(crate) struct Workers {
+    revisions: Revisions,
     locks: String,
     log_url: String,
     log: Log,
     alive: Vec<(u32, Owned)>,
     started: u32,
+    /// The revision of each worker, also of those that have died.
+    revision_of: HashMap<u32, Revision>,
     /// The number of workers that were killed.
     pub(crate) kills: u32,
     /// The number of workers that a job has crashed.
@@ -21,27 +27,33 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    pub(crate) fn start(count: u32, locks: String, log_url: String, log: Log) -> Result<Self> {
+    pub(crate) fn start(plan: &Plan, locks: String, log_url: String, log: Log) -> Result<Self> {
         let mut workers = Self {
+            revisions: plan.revisions.clone(),
             locks,
             log_url,
             log,
             alive: Vec::new(),
             started: 0,
+            revision_of: HashMap::new(),
             kills: 0,
             crashes: 0,
         };
-        for _ in 0..count {
-            workers.add()?;
+        for revision in plan.revisions.alternate().take(plan.workers as usize) {
+            workers.add(revision)?;
         }
         Ok(workers)
     }
 
-    fn add(&mut self) -> Result<()> {
+    pub(crate) fn revision_of(&self, worker: u32) -> Revision {
+        self.revision_of[&worker]
+    }
+
+    fn add(&mut self, revision: Revision) -> Result<()> {
         self.started += 1;
         let worker = self.started;
-        let program = std::env::current_exe().context("this program's own path")?;
-        let mut command = process::command(program);
+        self.revision_of.insert(worker, revision);
+        let mut command = self.revisions.command(revision)?;
         command.args([
             "worker",
             "--locks",
@@ -76,7 +88,7 @@ impl Workers {
         process.kill();
         self.kills += 1;
         self.log.killed(worker).await?;
-        self.add()
+        self.add(self.revision_of(worker))
     }
 
     /// Replaces the workers that have crashed.
@@ -90,13 +102,13 @@ impl Workers {
             let (worker, _) = self.alive.swap_remove(index);
             self.crashes += 1;
             self.log.killed(worker).await?;
-            self.add()?;
+            self.add(self.revision_of(worker))?;
         }
         Ok(())
     }
 
     /// Stops all workers, and waits for them to exit.
-    pub(crate) async fn stop(mut self) -> Result<()> {
+    pub(crate) async fn stop(&mut self) -> Result<()> {
         for (_, process) in &mut self.alive {
             drop(process.child().stdin.take());
         }
