@@ -13,7 +13,7 @@ mod ticket;
 mod worker;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use self::declare::return_type::{Outcome, Queued};
 pub use self::enqueue::future::Enqueue;

@@ -17,7 +17,7 @@ use crate::options::CallOptions;
 
 /// Records the argument of each run.
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u32>>>);
+pub(crate) struct Log(Arc<Mutex<Vec<u32>>>);
 
 static SPEC: CallOptions = CallOptions::fail();
 const LOG: State<Log> = state();
@@ -38,7 +38,7 @@ fn run(run: JobRun) -> Running {
     })
 }
 
-async fn ship(locks: &LockManager, log: &Log, number: u32) -> Result<Outcome<()>, LockError> {
+pub(crate) async fn ship(locks: &LockManager, log: &Log, number: u32) -> Result<Outcome<()>, LockError> {
     let mut call = JobCall::new(&SPEC, returns_or_queues(), &FUNCTION);
     let ended;
     {

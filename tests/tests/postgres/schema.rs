@@ -45,11 +45,16 @@ async fn reinstall_keeps_locks_without_waiting_for_tied_transaction() {
         let guard = hold(fixture.manager(), "a").await;
         let transaction = session(fixture.url(), "BEGIN").await;
         tie(&transaction, guard.lease()).await.unwrap();
-        sql(&fixture, "UPDATE distributed_lock.version SET version = 0, oldest_client = 0; DROP FUNCTION distributed_lock.conflict");
+        let version = sql(&fixture, "TABLE distributed_lock.version");
+        sql(
+            &fixture,
+            "DELETE FROM distributed_lock.version; DROP FUNCTION distributed_lock.conflict",
+        );
         assert!(is_taken(&connect(fixture.url()).await, "a").await);
-        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "1|1");
+        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), version);
         guard.release().await.unwrap();
-    }).await;
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -78,6 +83,48 @@ async fn newer_schema_is_used_if_compatible_and_never_downgraded() {
         );
     })
     .await;
+}
+
+#[tokio::test]
+async fn development_schema_is_refused_untouched_until_it_is_dropped() {
+    let database = TestDatabase::new();
+    let (url, cure) = (database.url(), "DROP SCHEMA distributed_lock CASCADE");
+    let owner = session(&url, SCHEMA).await;
+    database.sql("ALTER TABLE distributed_lock.version DROP CONSTRAINT is_upgradable");
+    let lazy = LockManager::connect_lazy(&url).unwrap();
+    // The row is missing after a schema-only restore.
+    for rows in ["VALUES (1, 1)", "VALUES (7, 2)", "SELECT 1, 1 WHERE false"] {
+        database.sql(&format!(
+            "SET search_path = distributed_lock; DELETE FROM version; INSERT INTO version {rows}"
+        ));
+        let state = "SELECT ARRAY(SELECT xmin FROM distributed_lock.version), count(*) FROM distributed_lock.namespace";
+        let before = database.sql(state);
+        let by_hand = owner.batch_execute(SCHEMA).await.unwrap_err();
+        let message = by_hand.as_db_error().unwrap().message();
+        assert_says(&message, cure);
+        assert_says(&LockManager::connect(&url).await.unwrap_err(), message);
+        assert_says(&lazy.lock("a").acquire().await.unwrap_err(), message);
+        assert_eq!(database.sql(state), before);
+    }
+    database.sql(cure);
+    drop(hold(&lazy, "a").await);
+    // Development clients have versions up to 10, and refuse a higher `oldest_client`.
+    assert_eq!(
+        database.sql("SELECT oldest_client > 10 FROM distributed_lock.version"),
+        "t"
+    );
+}
+
+#[tokio::test]
+async fn script_keeps_lock_timeout_of_its_transaction() {
+    let database = TestDatabase::new();
+    let owner = session(
+        &database.url(),
+        &format!("BEGIN; SET LOCAL lock_timeout = '7s'; {SCHEMA}"),
+    )
+    .await;
+    let row = owner.query_one("SHOW lock_timeout", &[]).await.unwrap();
+    assert_eq!(row.get::<_, &str>(0), "7s");
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ mod events;
 mod layers;
 mod names;
 mod readme;
+mod schemas;
 mod sources;
 
 use std::fs;

@@ -113,12 +113,15 @@ impl Connector {
         let namespace = self.namespace.as_deref();
         let begin = || {
             join3(
-                schema::is_current(connection),
+                schema::CURRENT.is_installed(connection),
                 connection.run(Batch::new(vec![Request::Register { namespace }.into()])),
                 connection.prepare(),
             )
         };
         if connection.had_schema {
+            if !connection.is_schema_upgradable {
+                return Err(schema::not_upgradable());
+            }
             let (is_current, registered, prepared) = begin().await;
             if is_current? {
                 return registered.and(prepared);
@@ -130,7 +133,7 @@ impl Connector {
                  or use the CLI version that matches your services",
             ));
         }
-        schema::install(connection).await?;
+        schema::CURRENT.install(connection).await?;
         let (_, registered, prepared) = begin().await;
         registered.and(prepared)
     }

@@ -1,15 +1,19 @@
-//! Creates the schema `distributed_lock`.
-//!
-//! Old and new application versions run side by side during a deploy, so a new schema version may
-//! only add things: tables, columns with defaults, requests and fields. To remove something that no
-//! supported version uses, raise `oldest_client` in `sql/tables.sql`, which rejects older clients.
+//! Creates and upgrades the schema `distributed_lock`. CONTRIBUTING.md has the rules for changing
+//! it.
+
+#[cfg(all(test, feature = "queue"))]
+mod tests;
 
 use super::connection::Connection;
 use super::error::{GRANT_ADVICE, classify};
 use crate::backend::{BackendError, BackendResult};
 
-/// The SQL that creates the schema `distributed_lock`, for use in a migration. Run it in one
-/// transaction. It is safe to run again, even while locks are held.
+/// The SQL that creates or upgrades the schema `distributed_lock`, for use in a migration. It is
+/// safe to run again, even while locks are held.
+///
+/// If it must alter a table that an open transaction uses, it retries for a minute, and then fails
+/// without a change. Give it a transaction of its own, because that table stays locked until the
+/// commit.
 ///
 /// ```no_run
 /// # async fn example(client: tokio_postgres::Client) -> Result<(), tokio_postgres::Error> {
@@ -18,28 +22,22 @@ use crate::backend::{BackendError, BackendResult};
 /// # }
 /// ```
 pub const SCHEMA: &str = concat!(
+    include_str!("sql/begin.sql"),
     include_str!("sql/tables.sql"),
     include_str!("sql/requests.sql"),
     include_str!("sql/locks.sql"),
     include_str!("sql/jobs.sql"),
+    include_str!("sql/end.sql"),
 );
 
-/// The schema version, which `sql/tables.sql` writes to the table `version`.
-const VERSION: i32 = 1;
+pub(super) const CURRENT: Schema<'static> = Schema {
+    version: 11,
+    sql: SCHEMA,
+};
 
-/// Returns true if this client can use the schema without an upgrade. Fails if the schema is
-/// missing.
-pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
-    let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
-    match connection.select::<Vec<i32>>(query).await?[..] {
-        [oldest_client, version] if oldest_client > VERSION => Err(BackendError::permanent(format!(
-            "the schema `distributed_lock` is too new for this client (found schema version {version}, expected \
-             {VERSION}); update lock-runtime"
-        ))),
-        [_, version] => Ok(version >= VERSION),
-        _ => Ok(false),
-    }
-}
+/// How long a client retries a migration whose tables are in use. It is shorter than the timeout of
+/// `connect`, so that the error names the cause. The next connection tries again.
+const RETRY_FOR: &str = "2 s";
 
 /// Switches to a group role before the schema is created, so that the group owns it. A login role
 /// may be short-lived, and its successor could not access its objects. Prefers the owner of the
@@ -54,38 +52,72 @@ const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), 
         AND pg_has_role(grantee, 'USAGE')
     ORDER BY grantee <> grantor, pg_get_userbyid(grantee) = current_user, grantee LIMIT 1) owner";
 
-pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
-    // No BEGIN is needed, because statements sent in one message run in one transaction.
-    // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that start
-    // together would install the schema one after another, and the last ones would time out.
-    let script = format!(
-        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {ACT_AS_GROUP};
-        DO $install$ BEGIN
-            PERFORM pg_advisory_xact_lock(1819239274, 0);
-            IF EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version') THEN
-                IF EXISTS (SELECT FROM distributed_lock.version WHERE version = {VERSION}) THEN RETURN; END IF;
-            END IF;
-            EXECUTE $schema${SCHEMA}$schema$;
-        END $install$"
-    );
-    let Err(error) = connection.client.batch_execute(&script).await else {
-        return Ok(());
-    };
-    // Ignore the error if another process has installed the schema in the meantime.
-    let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
-    if exists.await? && is_current(connection).await? {
-        return Ok(());
+pub(super) struct Schema<'a> {
+    /// The number that `sql` writes to the table `version`.
+    version: i32,
+    sql: &'a str,
+}
+
+impl Schema<'_> {
+    /// Returns true if this client can use the schema without an upgrade. Fails if the schema is
+    /// missing.
+    pub(super) async fn is_installed(&self, connection: &Connection) -> BackendResult<bool> {
+        let expected = self.version;
+        let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
+        match connection.select::<Vec<i32>>(query).await?[..] {
+            [oldest_client, version] if oldest_client > expected => Err(BackendError::permanent(format!(
+                "the schema `distributed_lock` is too new for this client (found schema version {version}, expected \
+                 {expected}); update lock-runtime"
+            ))),
+            [_, version] => Ok(version >= expected),
+            _ => Ok(false),
+        }
     }
-    let refusal = error.as_db_error().map(|refusal| refusal.message().to_owned());
-    let mut failure = classify(error);
-    if let Some(refusal) = refusal.filter(|_| failure.kind.is_final()) {
-        failure.reason = format!(
-            "the schema `distributed_lock` is missing or too old, and this database role cannot install it (cause: \
-             {refusal}); as the database owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which \
-             `distributed-lock schema` prints{GRANT_ADVICE}"
+
+    pub(super) async fn install(&self, connection: &Connection) -> BackendResult<()> {
+        let Self { version, sql } = self;
+        // No BEGIN is needed, because statements sent in one message run in one transaction.
+        // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that
+        // start together would install the schema in turn, and the last ones would time out.
+        let script = format!(
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {ACT_AS_GROUP};
+            DO $install$ BEGIN
+                PERFORM pg_advisory_xact_lock(1819239274, 0);
+                IF EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version') THEN
+                    IF EXISTS (SELECT FROM distributed_lock.version WHERE version = {version}) THEN RETURN; END IF;
+                END IF;
+                SET LOCAL distributed_lock.retry_for = '{RETRY_FOR}';
+                EXECUTE $schema${sql}$schema$;
+            END $install$"
         );
+        let Err(error) = connection.client.batch_execute(&script).await else {
+            return Ok(());
+        };
+        // Ignore the error if another process has installed the schema in the meantime.
+        let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
+        if exists.await? && self.is_installed(connection).await? {
+            return Ok(());
+        }
+        let refusal = error.as_db_error().map(|refusal| refusal.message().to_owned());
+        let mut failure = classify(error);
+        if let Some(refusal) = refusal.filter(|_| failure.kind.is_final()) {
+            failure.reason = format!(
+                "the schema `distributed_lock` is missing or too old, and this database role cannot install it (cause: \
+                 {refusal}); as the database owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which \
+                 `distributed-lock schema` prints{GRANT_ADVICE}"
+            );
+        }
+        // The server's error quotes the whole script, which `Debug` would print.
+        failure.source = None;
+        Err(failure)
     }
-    // The server's error quotes the whole script, which `Debug` would print.
-    failure.source = None;
-    Err(failure)
+}
+
+/// `sql/tables.sql` raises the same error.
+pub(super) fn not_upgradable() -> BackendError {
+    BackendError::permanent(
+        "the schema `distributed_lock` is from a development version of lock-runtime, and cannot be upgraded; drain \
+         the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached results \
+         and the last runs of schedules",
+    )
 }

@@ -1,17 +1,21 @@
--- The schema of lock-runtime, version 1. Run all of it in one transaction. You can run it again,
--- also while locks are held.
-DO $$
+-- The tables. This block is a part of the statement that `begin.sql` opens.
 BEGIN
-  -- Serializes application instances that start at the same time.
-  PERFORM pg_advisory_xact_lock(1819239274, 0);
   IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'distributed_lock') THEN
     CREATE SCHEMA distributed_lock;
   END IF;
   -- This table has one row. A client can use this schema if the client's version is between
-  -- `oldest_client` and `version`.
+  -- `oldest_client` and `version`. Versions 1 to 10 were development versions, which have no
+  -- migration. The constraint tells them apart even if the row is missing.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY,
-    oldest_client integer NOT NULL);
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 1) THEN
+    oldest_client integer NOT NULL, CONSTRAINT is_upgradable CHECK (version > 10));
+  IF NOT EXISTS (SELECT FROM pg_constraint
+    WHERE conrelid = 'distributed_lock.version'::regclass AND conname = 'is_upgradable')
+  THEN
+    RAISE 'the schema `distributed_lock` is from a development version of lock-runtime, and cannot be upgraded; '
+      'drain the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached '
+      'results and the last runs of schedules';
+  END IF;
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 11) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
@@ -132,7 +136,10 @@ BEGIN
     CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
   END IF;
 
+  -- Migrations go here. Each must first look in the catalog whether it is needed, because
+  -- `ALTER TABLE` locks its table even with `IF NOT EXISTS`.
+
   DELETE FROM distributed_lock.version;
-  INSERT INTO distributed_lock.version VALUES (1, 1);
-END $$;
+  INSERT INTO distributed_lock.version VALUES (11, 11);
+END;
 

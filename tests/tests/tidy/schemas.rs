@@ -1,0 +1,55 @@
+//! A client does not reinstall a schema that has its own version, so changed SQL needs a new one.
+
+use crate::{files, read};
+
+/// Each version, with the hash of its SQL. Add a pair for a change, and never edit one.
+const POSTGRES: &[(u32, &str)] = &[(11, "5bfd30102dbfe0ee")];
+const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
+
+#[test]
+fn postgres_sql_changes_only_with_its_version() {
+    let folder = "lock-runtime/src/backend/postgres";
+    let version = pinned_version(folder, POSTGRES);
+    assert_has(folder, "schema.rs", &format!("version: {version},"));
+    assert_has(folder, "sql/tables.sql", &format!("WHERE version > {version})"));
+    assert_has(folder, "sql/tables.sql", &format!("version VALUES ({version},"));
+}
+
+#[test]
+fn mysql_sql_changes_only_with_its_version() {
+    let folder = "lock-mysql/src";
+    let version = pinned_version(folder, MYSQL);
+    assert_has(folder, "schema.rs", &format!("VERSION: i64 = {version};"));
+    assert_has(folder, "schema.sql", &format!("VALUES (1, {version},"));
+}
+
+/// Returns the last version, if the SQL below `folder` still has its hash.
+fn pinned_version(folder: &str, versions: &[(u32, &str)]) -> u32 {
+    assert!(
+        versions.is_sorted_by(|old, new| old.0 < new.0),
+        "give each change a higher version"
+    );
+    let (&(version, pinned), found) = (versions.last().unwrap(), hash(folder));
+    assert!(
+        found == pinned,
+        "the SQL in {folder} has changed; add `({}, {found:?})` to this file, and follow \"Changing a format\" in \
+         CONTRIBUTING.md",
+        version + 1
+    );
+    version
+}
+
+/// Hashes the SQL without its comments and layout. It uses FNV-1a, because the hasher of the
+/// standard library may change with the compiler.
+fn hash(folder: &str) -> String {
+    let sql: String = files(folder, ".sql").into_iter().map(|file| file.text).collect();
+    let code = sql.lines().filter(|line| !line.trim_start().starts_with("--"));
+    let words: Vec<_> = code.flat_map(str::split_whitespace).collect();
+    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    format!("{:016x}", words.join(" ").bytes().fold(0xcbf2_9ce4_8422_2325, step))
+}
+
+fn assert_has(folder: &str, file: &str, text: &str) {
+    let path = format!("{folder}/{file}");
+    assert!(read(&path).contains(text), "{path} has another version; write `{text}`");
+}
