@@ -3,15 +3,66 @@
 
 #![allow(clippy::expect_used, reason = "a test may")]
 
-use std::fs;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+/// The version of Rust whose messages are recorded. Other versions word some of them differently.
+const RECORDED_WITH: &str = "1.95";
+/// The environment variable that gives a child process the folder with copies of the cases.
+const COPIES: &str = "LOCK_UI_COPIES";
 
 #[test]
 fn misuse_is_refused() {
+    let folder = match env::var_os(COPIES) {
+        Some(copies) => PathBuf::from(copies),
+        None if compiler().starts_with(&format!("rustc {RECORDED_WITH}.")) => PathBuf::from("err"),
+        None => return check_only_that_cases_fail(),
+    };
     // There is no `pass` case, because with one trybuild builds all dependencies again, and then the
     // cases one at a time.
     let cases = trybuild::TestCases::new();
-    cases.compile_fail("err/*/*.rs");
+    cases.compile_fail(folder.join("*/*.rs"));
+}
+
+/// trybuild accepts any message only while it records them, so it gets copies of the cases. That
+/// takes a child process, because setting an environment variable in this one is unsafe.
+fn check_only_that_cases_fail() {
+    let versions = format!(
+        "the messages are recorded with Rust {RECORDED_WITH}, but this is {}",
+        compiler()
+    );
+    assert!(
+        env::var_os("TRYBUILD").is_none_or(|mode| mode != "overwrite"),
+        "{versions}; use that version, or change `RECORDED_WITH` and the workflow"
+    );
+    // Unlike `eprintln!`, this also shows when the test passes.
+    let note = format!("note: {versions}; checking only that each case fails to compile\n");
+    io::stderr().write_all(note.as_bytes()).expect("stderr is open");
+
+    let copies = Path::new(env!("CARGO_TARGET_TMPDIR")).join("ui");
+    if copies.exists() {
+        fs::remove_dir_all(&copies).expect("the earlier copies can be removed");
+    }
+    for fixture in fixtures() {
+        let copy = copies.join(fixture.strip_prefix(directory()).expect("a fixture is in `err`"));
+        fs::create_dir_all(copy.parent().expect("a fixture has a category")).expect("a folder can be made");
+        fs::copy(fixture, copy).expect("a fixture can be copied");
+    }
+    let output = Command::new(env::current_exe().expect("this program has a path"))
+        .args(["--exact", "misuse_is_refused"])
+        .env(COPIES, copies)
+        .env("TRYBUILD", "overwrite")
+        .output()
+        .expect("this program starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+fn compiler() -> String {
+    let rustc = env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
+    let output = Command::new(rustc).arg("--version").output().expect("rustc starts");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 /// Catches follow-up errors: a case has one error, unless it declares more with `//! errors: N`.
