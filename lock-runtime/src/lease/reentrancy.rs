@@ -1,6 +1,7 @@
 //! Tracks the leases of the locked bodies that enclose the running code. A spawned task or thread
 //! does not inherit them, except through [`spawn_blocking`].
 
+use std::any::Any;
 use std::cell::RefCell;
 use std::sync::Arc;
 
@@ -16,6 +17,11 @@ use crate::options::{Caller, LockMode};
 thread_local! {
     /// Holds the handles of the bodies that are being polled, from outermost to innermost.
     static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { handles: Vec::new(), tasks: Vec::new() }) };
+}
+
+tokio::task_local! {
+    /// The manager of the worker whose job runs here. This layer cannot name its type.
+    pub(crate) static WORKER: Arc<dyn Any + Send + Sync>;
 }
 
 /// The leases of the bodies that this thread is polling. `handles[i]` and `tasks[i]` describe the
@@ -126,7 +132,11 @@ where
     }
 
     let handles = HELD_LEASES.with_borrow(|held| held.held_in(task::try_id()).cloned().collect());
-    task::spawn_blocking(move || run_within(handles, work))
+    let (worker, run) = (WORKER.try_with(Arc::clone).ok(), || run_within(handles, work));
+    task::spawn_blocking(move || match worker {
+        Some(worker) => WORKER.sync_scope(worker, run),
+        None => run(),
+    })
 }
 
 /// Calls `poll` with the lease of `handle` visible to [`current`] and to nested locked calls. The

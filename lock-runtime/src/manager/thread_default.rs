@@ -2,18 +2,15 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 
+use crate::lease::reentrancy::WORKER;
 use crate::manager::LockManager;
 
 thread_local! {
     /// The managers of this thread's live `DefaultGuard`s, oldest first. The last one is the
     /// current default.
     static DEFAULTS: RefCell<Vec<Rc<LockManager>>> = const { RefCell::new(Vec::new()) };
-}
-
-tokio::task_local! {
-    /// The manager of the worker whose job this task runs.
-    pub(crate) static WORKER: LockManager;
 }
 
 /// Keeps a manager as the default of this thread. [`LockManager::set_default`] returns it.
@@ -68,7 +65,7 @@ impl LockManager {
     pub fn current() -> Option<Self> {
         // `try_with` fails only while the thread exits.
         let default = DEFAULTS.try_with(|defaults| defaults.borrow().last().map(|manager| Self::clone(manager)));
-        let of_worker = || WORKER.try_with(Self::clone).ok();
+        let of_worker = || WORKER.try_with(Arc::clone).ok()?.downcast().ok().map(Self);
         default.ok().flatten().or_else(Self::installed).or_else(of_worker)
     }
 }

@@ -198,3 +198,19 @@ async fn job_calls_locked_function_with_manager_of_worker_unless_there_is_defaul
     run().await;
     assert!(default.inspect("stock").await.unwrap().is_some());
 }
+
+#[tokio::test]
+async fn blocking_closure_of_job_has_manager_of_worker() {
+    #[distributed_lock(key = "rendering", on_conflict = "queue", attempts = 1)]
+    async fn render() -> Result<(), LockError> {
+        let locks = lock_runtime::spawn_blocking(LockManager::current)
+            .await
+            .unwrap()
+            .unwrap();
+        assert!(locks.inspect("rendering").await?.is_some());
+        Ok(())
+    }
+    let locks = LockManager::in_memory();
+    let ticket = locks.queue().enqueue(render()).await.unwrap();
+    locks.worker().run_until(until_done(&locks, ticket)).await.unwrap();
+}

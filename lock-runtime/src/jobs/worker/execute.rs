@@ -17,8 +17,8 @@ use crate::jobs::declare::registry::Functions;
 use crate::jobs::declare::run::{JobRun, RunReport};
 use crate::jobs::declare::state::WorkerState;
 use crate::jobs::failure_reason::FailureReason;
+use crate::lease::reentrancy::WORKER;
 use crate::manager::LockManager;
-use crate::manager::thread_default::WORKER;
 use crate::sync::Mutex;
 
 /// How long a suspect job is postponed while this worker runs another one. A job is suspect if a
@@ -74,7 +74,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
         }
     };
     WORKER
-        .scope(context.manager.clone(), work.instrument(span.clone()))
+        .scope(Arc::clone(&context.manager.0) as _, work.instrument(span.clone()))
         .await;
 }
 
