@@ -72,6 +72,9 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
         "EX",
         "3600",
     ]))?;
+    // The README's last command runs a script of the user.
+    fs::write(clone.join("migrate.sh"), "#!/bin/sh\n")?;
+    expect(&clone, "chmod +x migrate.sh", "")?;
     expect(&clone, code(&readme, "sh\ncargo install")?, "order:7")
 }
 
