@@ -266,6 +266,9 @@ fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "axum,actix-web,tonic")?;
     clippy_with(shell, "sqlx-0_8")?;
     clippy_with(shell, "cron,metrics,queue,sqlx,sqlx-0_8,tonic")?;
+    shell.run(
+        &mut shell.cargo("clippy --package lock-cli --features mysql --bins --test=mysql -- -D warnings".split(' ')),
+    )?;
     shell.run(&mut shell.cargo("test --doc --package lock-runtime --features sqlx -- sqlx Tied".split(' ')))
 }
 
