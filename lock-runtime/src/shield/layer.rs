@@ -21,7 +21,7 @@ use super::{DEFAULT_LIMIT, Shield, shield};
 /// # async fn ship() {}
 /// let app: Router = Router::new().route("/orders/{id}/ship", post(ship)).layer(ShieldLayer::new());
 /// ```
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct ShieldLayer {
     limit: Duration,
