@@ -20,7 +20,7 @@ use crate::manager::LockManager;
 ///
 /// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the job; otherwise
 /// the job is never enqueued. `coalesce` does not apply: the statement always adds a job.
-/// [`guide::protecting_data`](crate::guide::protecting_data) has an example.
+/// [`PreparedJob::new`] has an example.
 #[derive(Clone)]
 #[must_use = "the job is not enqueued until `PreparedJob::SQL` runs in a transaction"]
 pub struct PreparedJob {
