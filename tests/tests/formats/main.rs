@@ -13,3 +13,4 @@ mod redis;
 mod sample;
 mod shop;
 mod store;
+mod workshop;

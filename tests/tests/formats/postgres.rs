@@ -8,9 +8,10 @@ use lock_tests::Fixture;
 use tokio_postgres::{AsyncMessage, NoTls};
 
 use crate::sample::{Sample, fill};
-use crate::shop;
+use crate::{shop, workshop};
 
 const ROWS: Sample = Sample(include_str!("samples/postgres.txt"));
+const WORKER: Sample = Sample(include_str!("samples/postgres_worker.txt"));
 const MESSAGES: Sample = Sample(include_str!("samples/postgres_messages.txt"));
 
 fn sql(fixture: &Fixture, statements: &str) -> String {
@@ -29,6 +30,17 @@ fn dump(fixture: &Fixture) -> Vec<String> {
         .collect()
 }
 
+async fn restore(sample: &Sample) -> Fixture {
+    let fixture = Fixture::postgres().await;
+    let mut statements = vec!["DELETE FROM namespace".to_owned()];
+    statements.extend(sample.items().map(|item| {
+        let (table, row) = (&item[0], &item[1]);
+        format!("INSERT INTO {table} SELECT * FROM json_populate_record(NULL::{table}, '{row}')")
+    }));
+    sql(&fixture, &statements.join(";"));
+    fixture
+}
+
 #[tokio::test]
 async fn rows_are_reproduced() {
     let fixture = Fixture::postgres().await;
@@ -38,14 +50,19 @@ async fn rows_are_reproduced() {
 
 #[tokio::test]
 async fn rows_are_read() {
+    shop::read_all(restore(&ROWS).await.manager()).await;
+}
+
+#[tokio::test]
+async fn rows_of_a_worker_are_reproduced() {
     let fixture = Fixture::postgres().await;
-    let mut statements = vec!["DELETE FROM namespace".to_owned()];
-    statements.extend(ROWS.items().map(|item| {
-        let (table, row) = (&item[0], &item[1]);
-        format!("INSERT INTO {table} SELECT * FROM json_populate_record(NULL::{table}, '{row}')")
-    }));
-    sql(&fixture, &statements.join(";"));
-    shop::read_all(fixture.manager()).await;
+    let _guard = workshop::write(&fixture).await;
+    WORKER.assert_reproduced(|| dump(&fixture)).await;
+}
+
+#[tokio::test]
+async fn rows_of_a_worker_are_read() {
+    workshop::read(&restore(&WORKER).await).await;
 }
 
 #[tokio::test]

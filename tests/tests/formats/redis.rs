@@ -2,23 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use lock_tests::Fixture;
+use lock_runtime::{Fence, LockManager};
 use lock_tests::common::ms;
+use lock_tests::{Fixture, RedisServer, RedlockGroup};
 use redis::{Client, Commands, Connection};
 
 use crate::sample::{Sample, fill};
-use crate::shop;
+use crate::{shop, workshop};
 
 const KEYS: Sample = Sample(include_str!("samples/redis.txt"));
+const WORKER: Sample = Sample(include_str!("samples/redis_worker.txt"));
+const REDLOCK: Sample = Sample(include_str!("samples/redlock.txt"));
 const MESSAGES: Sample = Sample(include_str!("samples/redis_messages.txt"));
 
-fn connect(fixture: &Fixture) -> Connection {
-    Client::open(fixture.url()).unwrap().get_connection().unwrap()
+fn connect(server: &RedisServer) -> Connection {
+    Client::open(server.url()).unwrap().get_connection().unwrap()
 }
 
 /// Returns the commands that would restore the server's keys.
-fn dump(fixture: &Fixture) -> Vec<String> {
-    let (server, mut connection, mut lines) = (fixture.server().unwrap(), connect(fixture), Vec::new());
+fn dump(server: &RedisServer) -> Vec<String> {
+    let (mut connection, mut lines) = (connect(server), Vec::new());
     for key in server.keys() {
         match &*server.cli(&["TYPE", &key]) {
             "string" => lines.extend(server.get(&key).map(|value| format!("SET | {key} | {value}"))),
@@ -46,36 +49,82 @@ fn dump(fixture: &Fixture) -> Vec<String> {
     lines
 }
 
-/// Sorts the fields of a JSON object, because Lua writes them in any order.
+fn restore(server: &RedisServer, sample: &Sample) {
+    let mut connection = connect(server);
+    for command in sample.items() {
+        redis::cmd(&command[0])
+            .arg(&command[1..])
+            .exec(&mut connection)
+            .unwrap();
+    }
+}
+
+/// Sorts the fields of JSON objects, because Lua writes them in any order.
 fn sorted(value: &str) -> String {
-    serde_json::from_str::<BTreeMap<String, serde_json::Value>>(value)
-        .map_or_else(|_| value.to_owned(), |fields| serde_json::to_string(&fields).unwrap())
+    let Ok(mut json) = serde_json::from_str::<serde_json::Value>(value) else {
+        return value.to_owned();
+    };
+    json.sort_all_objects();
+    json.to_string()
 }
 
 #[tokio::test]
 async fn keys_are_reproduced() {
     let fixture = Fixture::redis().await;
     let _guards = shop::write_all(&fixture).await;
-    KEYS.assert_reproduced(|| dump(&fixture)).await;
+    KEYS.assert_reproduced(|| dump(fixture.server().unwrap())).await;
 }
 
 #[tokio::test]
 async fn keys_are_read() {
     let fixture = Fixture::redis().await;
-    let mut connection = connect(&fixture);
-    for command in KEYS.items() {
-        redis::cmd(&command[0])
-            .arg(&command[1..])
-            .exec(&mut connection)
-            .unwrap();
-    }
+    restore(fixture.server().unwrap(), &KEYS);
     shop::read_all(fixture.manager()).await;
+}
+
+#[tokio::test]
+async fn keys_of_a_worker_are_reproduced() {
+    let fixture = Fixture::redis().await;
+    let _guard = workshop::write(&fixture).await;
+    WORKER.assert_reproduced(|| dump(fixture.server().unwrap())).await;
+}
+
+#[tokio::test]
+async fn keys_of_a_worker_are_read() {
+    let fixture = Fixture::redis().await;
+    restore(fixture.server().unwrap(), &WORKER);
+    workshop::read(&fixture).await;
+}
+
+#[tokio::test]
+async fn keys_of_redlock_are_reproduced() {
+    let group = RedlockGroup::start(3);
+    let locks = LockManager::builder().url(group.url()).owner("one").connect().await;
+    let _guard = shop::write_lock(&locks.unwrap()).await;
+    let voter = &group.members[group.with_key("lock:order")[0]];
+    REDLOCK.assert_reproduced(|| dump(voter)).await;
+}
+
+#[tokio::test]
+async fn keys_of_redlock_are_read() {
+    let group = RedlockGroup::start(3);
+    for server in &group.members {
+        restore(server, &REDLOCK);
+        // With the sample's run id, the server would count as restarted, and not vote.
+        let info = server.cli(&["INFO", "server"]);
+        let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();
+        server.cli(&["SET", "lock:distributed-lock:voter", run_id, "XX"]);
+    }
+    let locks = LockManager::connect(&group.url()).await.unwrap();
+    shop::read_lock(&locks).await;
+    let next = locks.lock("other").acquire().await.unwrap();
+    assert!(next.fence() > Fence::new(4_000_000_000_000_000));
 }
 
 #[tokio::test]
 async fn messages_are_reproduced() {
     let fixture = Fixture::redis().await;
-    let (mut connection, mut seen) = (connect(&fixture), Vec::new());
+    let (mut connection, mut seen) = (connect(fixture.server().unwrap()), Vec::new());
     let mut subscriber = connection.as_pubsub();
     subscriber.psubscribe("*").unwrap();
     subscriber.set_read_timeout(Some(ms(50))).unwrap();
@@ -95,7 +144,10 @@ async fn grant_is_read() {
     let fixture = Fixture::redis().await;
     let grant = MESSAGES.0.split('"').nth(1).unwrap();
     let send = || {
-        for line in dump(&fixture).iter().filter(|line| line.contains(":waiters:")) {
+        for line in dump(fixture.server().unwrap())
+            .iter()
+            .filter(|line| line.contains(":waiters:"))
+        {
             let position: Vec<_> = line.rsplit(" | ").next().unwrap().split(' ').collect();
             if let [token, .., request, channel] = position[..] {
                 let message = fill(grant, [shop::FENCE, request, token]);

@@ -2,7 +2,7 @@
 //!
 //! A line is one stored item or message, with ` | ` between its fields. `⇥` is a tab, `↵` a line
 //! break, and `␣` a final space. A part in `«…»` differs between runs: a time or an id must keep
-//! its width and punctuation, and a shorter number may be any number.
+//! its width and punctuation, a shorter number may be any number, and words may be any text.
 
 use std::time::Duration;
 
@@ -72,6 +72,8 @@ fn fits(pinned: &str, line: &str) -> bool {
         .try_fold(line, |rest, (index, part)| {
             if index % 2 == 0 {
                 rest.strip_prefix(part)
+            } else if part.contains(' ') {
+                Some(&rest[rest.find('"')?..])
             } else if part.len() < TIME_WIDTH {
                 let is_digit = |character: char| character.is_ascii_digit();
                 Some(rest.strip_prefix(is_digit)?.trim_start_matches(is_digit))
