@@ -9,5 +9,6 @@
 
 mod access;
 mod faults;
+mod formats;
 mod locks;
 mod support;

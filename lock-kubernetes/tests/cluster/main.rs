@@ -9,6 +9,7 @@
 
 mod expiry;
 mod faults;
+mod formats;
 mod leases;
 mod permissions;
 mod scheduler;

@@ -9,6 +9,7 @@
 
 mod connections;
 mod errors;
+mod formats;
 mod sweep;
 
 use std::time::Duration;
