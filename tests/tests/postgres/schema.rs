@@ -65,11 +65,7 @@ async fn newer_schema_is_used_if_compatible_and_never_downgraded() {
             "UPDATE distributed_lock.version SET version = 99; ALTER TABLE distributed_lock.holder ADD note text",
         );
         assert!(!is_taken(&connect(fixture.url()).await, "a").await);
-        session(fixture.url(), "")
-            .await
-            .batch_execute(SCHEMA)
-            .await
-            .unwrap_err();
+        let owner = session(fixture.url(), SCHEMA).await;
         assert_eq!(
             sql(
                 &fixture,
@@ -81,6 +77,8 @@ async fn newer_schema_is_used_if_compatible_and_never_downgraded() {
             &LockManager::connect(fixture.url()).await.unwrap_err(),
             "update lock-runtime",
         );
+        let by_hand = owner.batch_execute(SCHEMA).await.unwrap_err();
+        assert_says(&by_hand.as_db_error().unwrap().message(), "newer than this script");
     })
     .await;
 }

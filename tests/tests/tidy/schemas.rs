@@ -3,7 +3,7 @@
 use crate::{files, read};
 
 /// Each version, with the hash of its SQL. Add a pair for a change, and never edit one.
-const POSTGRES: &[(u32, &str)] = &[(11, "5bfd30102dbfe0ee")];
+const POSTGRES: &[(u32, &str)] = &[(11, "5bfd30102dbfe0ee"), (12, "7e9ed1506af76468")];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 
 #[test]
@@ -12,6 +12,7 @@ fn postgres_sql_changes_only_with_its_version() {
     let version = pinned_version(folder, POSTGRES);
     assert_has(folder, "schema.rs", &format!("version: {version},"));
     assert_has(folder, "sql/tables.sql", &format!("WHERE version > {version})"));
+    assert_has(folder, "sql/tables.sql", &format!("WHERE oldest_client > {version})"));
     assert_has(folder, "sql/tables.sql", &format!("version VALUES ({version},"));
 }
 

@@ -4,16 +4,23 @@
 #[cfg(all(test, feature = "queue"))]
 mod tests;
 
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Error, SimpleQueryMessage};
+
 use super::connection::Connection;
 use super::error::{GRANT_ADVICE, classify};
 use crate::backend::{BackendError, BackendResult};
 
 /// The SQL that creates or upgrades the schema `distributed_lock`, for use in a migration. It is
-/// safe to run again, even while locks are held.
+/// safe to run again, even while locks are held. It leaves the schema of the next release as it is.
 ///
 /// If it must alter a table that an open transaction uses, it retries for a minute, and then fails
-/// without a change. Give it a transaction of its own, because that table stays locked until the
-/// commit.
+/// without a change. Run it outside a transaction, or commit right after it: that table stays
+/// locked until the commit, and renewals wait for it.
 ///
 /// ```no_run
 /// # async fn example(client: tokio_postgres::Client) -> Result<(), tokio_postgres::Error> {
@@ -31,13 +38,15 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 11,
+    version: 12,
     sql: SCHEMA,
 };
 
 /// How long a client retries a migration whose tables are in use. It is shorter than the timeout of
 /// `connect`, so that the error names the cause. The next connection tries again.
-const RETRY_FOR: &str = "2 s";
+const RETRY_FOR: Duration = Duration::from_secs(2);
+/// The delay is random, so that replicas that start together take turns.
+const RETRY_DELAY_MS: Range<u64> = 20..200;
 
 /// Switches to a group role before the schema is created, so that the group owns it. A login role
 /// may be short-lived, and its successor could not access its objects. Prefers the owner of the
@@ -75,23 +84,17 @@ impl Schema<'_> {
     }
 
     pub(super) async fn install(&self, connection: &Connection) -> BackendResult<()> {
-        let Self { version, sql } = self;
-        // No BEGIN is needed, because statements sent in one message run in one transaction.
-        // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that
-        // start together would install the schema in turn, and the last ones would time out.
-        let script = format!(
-            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {ACT_AS_GROUP};
-            DO $install$ BEGIN
-                PERFORM pg_advisory_xact_lock(1819239274, 0);
-                IF EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version') THEN
-                    IF EXISTS (SELECT FROM distributed_lock.version WHERE version = {version}) THEN RETURN; END IF;
-                END IF;
-                SET LOCAL distributed_lock.retry_for = '{RETRY_FOR}';
-                EXECUTE $schema${sql}$schema$;
-            END $install$"
-        );
-        let Err(error) = connection.client.batch_execute(&script).await else {
-            return Ok(());
+        let give_up_at = Instant::now() + RETRY_FOR;
+        let may_retry =
+            |error: &Error| error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) && Instant::now() < give_up_at;
+        let error = loop {
+            match self.try_install(connection).await {
+                Ok(true) => return Ok(()),
+                Err(error) if !may_retry(&error) => break error,
+                // Replicas that waited on the server could use up a pooler's connections, which the
+                // running replicas need for their renewals.
+                Ok(false) | Err(_) => sleep(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS))).await,
+            }
         };
         // Ignore the error if another process has installed the schema in the meantime.
         let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
@@ -110,6 +113,32 @@ impl Schema<'_> {
         // The server's error quotes the whole script, which `Debug` would print.
         failure.source = None;
         Err(failure)
+    }
+
+    /// Makes one attempt. Returns false if another session is installing the schema.
+    async fn try_install(&self, connection: &Connection) -> Result<bool, Error> {
+        let Self { version, sql } = self;
+        // No BEGIN is needed, because statements sent in one message run in one transaction.
+        // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that
+        // start together would install the schema in turn, and the last ones would time out.
+        let try_lock = "pg_try_advisory_xact_lock(1819239274, 0)";
+        let script = format!(
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {try_lock}; {ACT_AS_GROUP};
+            DO $install$ BEGIN
+                IF NOT {try_lock} THEN RETURN; END IF;
+                IF EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version') THEN
+                    IF EXISTS (SELECT FROM distributed_lock.version WHERE version = {version}) THEN RETURN; END IF;
+                END IF;
+                SET LOCAL distributed_lock.retry_for = '0';
+                EXECUTE $schema${sql}$schema$;
+            END $install$"
+        );
+        let replies = connection.client.simple_query(&script).await?;
+        let has_lock = replies.iter().find_map(|reply| match reply {
+            SimpleQueryMessage::Row(row) => row.get(0),
+            _ => None,
+        });
+        Ok(has_lock == Some("t"))
     }
 }
 

@@ -112,6 +112,23 @@ async fn migration_behind_open_transactions_fails_no_call_and_costs_no_lease() {
     }
 }
 
+/// Behind a pooler, the running replicas need that connection.
+#[tokio::test]
+async fn client_that_waits_for_another_installer_leaves_its_connection_free() {
+    let database = TestDatabase::new();
+    let first = session(&database.url(), &format!("BEGIN; {SCHEMA}")).await;
+    let second = session(&database.url(), "").await;
+    let use_connection = async {
+        for _ in 0..3 {
+            second.client.batch_execute("SELECT").await.unwrap();
+        }
+        first.client.batch_execute("ROLLBACK").await.unwrap();
+    };
+    let both = async { tokio::join!(CURRENT.install(&second), use_connection) };
+    timeout(TIMEOUT, both).await.unwrap().0.unwrap();
+    assert!(CURRENT.is_installed(&second).await.unwrap());
+}
+
 #[tokio::test]
 async fn client_migrates_once_and_keeps_held_locks() {
     let (database, sql) = (TestDatabase::new(), next_script());

@@ -1,5 +1,5 @@
--- The schema of lock-runtime. You can run this again, also while locks are held. Give it a
--- transaction of its own, because the tables that it alters stay locked until the commit.
+-- The schema of lock-runtime. You can run this again, also while locks are held. Run it outside a
+-- transaction, because the tables that it alters stay locked until the commit.
 --
 -- It is one statement, so it changes all or nothing, and holds no table lock across a round trip.
 DO $attempts$
@@ -7,7 +7,7 @@ DECLARE
   callers_lock_timeout text := current_setting('lock_timeout');
   give_up_at timestamptz := statement_timestamp()
     + coalesce(nullif(current_setting('distributed_lock.retry_for', true), ''), '1 min')::interval;
-BEGIN LOOP BEGIN
+BEGIN <<attempts>> LOOP BEGIN
 
 -- Serializes application instances that start at the same time.
 PERFORM pg_advisory_xact_lock(1819239274, 0);

@@ -1,6 +1,5 @@
 
-PERFORM set_config('lock_timeout', callers_lock_timeout, true);
-RETURN;
+EXIT;
 
 -- The attempt has been rolled back, and its locks are free.
 EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
@@ -9,4 +8,7 @@ EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
       'transactions have ended' USING ERRCODE = 'lock_not_available';
   END IF;
   PERFORM pg_sleep(0.25);
-END; END LOOP; END $attempts$;
+END; END LOOP;
+
+PERFORM set_config('lock_timeout', callers_lock_timeout, true);
+END $attempts$;
