@@ -1,17 +1,20 @@
-//! The rows and messages on PostgreSQL. Requests need no sample: only the schema's functions read
-//! them, and `tidy/schemas.rs` pins those.
+//! The tables, rows, requests and messages on PostgreSQL.
 
 use std::future::poll_fn;
 use std::sync::mpsc;
 
+use lock_runtime::postgres::SCHEMA;
+use lock_test_postgres::{PostgresServer, TestDatabase};
 use lock_tests::Fixture;
-use tokio_postgres::{AsyncMessage, NoTls};
+use serde_json::{Map, Value};
+use tokio_postgres::{AsyncMessage, NoTls, SimpleQueryMessage};
 
-use crate::sample::{Sample, fill};
+use crate::sample::{Sample, fill, fits};
 use crate::{shop, workshop};
 
 const ROWS: Sample = Sample(include_str!("samples/postgres.txt"));
 const WORKER: Sample = Sample(include_str!("samples/postgres_worker.txt"));
+const REQUESTS: Sample = Sample(include_str!("samples/postgres_requests.txt"));
 const MESSAGES: Sample = Sample(include_str!("samples/postgres_messages.txt"));
 
 fn sql(fixture: &Fixture, statements: &str) -> String {
@@ -35,10 +38,72 @@ async fn restore(sample: &Sample) -> Fixture {
     let mut statements = vec!["DELETE FROM namespace".to_owned()];
     statements.extend(sample.items().map(|item| {
         let (table, row) = (&item[0], &item[1]);
-        format!("INSERT INTO {table} SELECT * FROM json_populate_record(NULL::{table}, '{row}')")
+        // A later version's columns get their defaults.
+        let fields: Map<String, Value> = serde_json::from_str(row).unwrap();
+        let columns = fields.keys().cloned().collect::<Vec<_>>().join(", ");
+        format!("INSERT INTO {table} ({columns}) SELECT {columns} FROM json_populate_record(NULL::{table}, '{row}')")
     }));
     sql(&fixture, &statements.join(";"));
     fixture
+}
+
+/// All other tests begin with a new schema, so they would not notice a missing migration.
+#[test]
+fn upgrade_gives_the_tables_and_permissions_of_a_new_schema() {
+    let guide = include_str!("../../../lock-runtime/src/guide/postgres.md");
+    let grants: String = guide.lines().filter(|line| line.starts_with("GRANT ")).collect();
+    let catalog = "SELECT concat_ws(' ', relname, relacl, reloptions, pg_get_indexdef(c.oid), attnum, attname,
+            atttypid::regtype, attcollation, attnotnull, pg_get_expr(adbin, adrelid))
+        FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+            LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+        WHERE relnamespace = 'distributed_lock'::regnamespace ORDER BY 1";
+    let server = PostgresServer::start();
+    let [upgraded, new] = [include_str!("samples/postgres_tables.sql"), SCHEMA].map(|first| {
+        for statements in ["DROP SCHEMA IF EXISTS distributed_lock CASCADE", first, &grants, SCHEMA] {
+            server.sql(statements);
+        }
+        server.sql(catalog)
+    });
+    let missing: Vec<_> = new
+        .lines()
+        .filter(|line| !upgraded.lines().any(|other| other == *line))
+        .collect();
+    assert!(
+        upgraded == new,
+        "add a migration to `sql/tables.sql`; an upgraded schema lacks {missing:#?}"
+    );
+}
+
+/// The previous version's clients call this version's functions. No client calls older functions,
+/// so requests need not be reproduced.
+#[tokio::test]
+async fn requests_get_the_same_replies() {
+    let database = TestDatabase::new();
+    let (client, connection) = tokio_postgres::connect(&database.url(), NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute(SCHEMA).await.unwrap();
+    for line in REQUESTS.lines() {
+        let (request, pinned) = line.split_once(" | ").unwrap_or((&line, ""));
+        let statement = if request.starts_with('[') {
+            format!("CALL distributed_lock.run('{request}')")
+        } else {
+            request.to_owned()
+        };
+        let messages = client.simple_query(&statement).await.expect(request);
+        let reply = messages.iter().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0),
+            _ => None,
+        });
+        let mut reply = reply.unwrap_or_default().to_owned();
+        // A grant ends with this field only if the server was slow.
+        if let Some(start) = reply.find(r#", "old_snapshot""#) {
+            reply.replace_range(start.., "}]]");
+        }
+        assert!(
+            fits(pinned, &reply),
+            "a reply has changed; follow \"Changing a format\" in CONTRIBUTING.md\n{request}\n- {pinned}\n+ {reply}"
+        );
+    }
 }
 
 #[tokio::test]

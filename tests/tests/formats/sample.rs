@@ -15,7 +15,7 @@ const TIME_WIDTH: usize = 13;
 pub(crate) struct Sample(pub(crate) &'static str);
 
 impl Sample {
-    fn lines(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn lines(&self) -> impl Iterator<Item = String> {
         self.0
             .lines()
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
@@ -64,7 +64,7 @@ pub(crate) fn fill(pinned: &str, values: [&str; 3]) -> String {
         .collect()
 }
 
-fn fits(pinned: &str, line: &str) -> bool {
+pub(crate) fn fits(pinned: &str, line: &str) -> bool {
     let shape = |text: &str| text.replace(|character: char| character.is_ascii_hexdigit(), "0");
     let rest = pinned
         .split(['«', '»'])
