@@ -143,7 +143,9 @@ async fn worker_runs_new_jobs_after_server_loses_all_data() {
     assert_eq!(locks.queue().wait(lost).await.unwrap(), JobOutcome::Unknown);
     let ticket = shop.enqueue_retrying(7, "comes", Action::Succeed).await;
     until_done_despite_outage(&locks, ticket).await;
-    assert_eq!(shop.started(), ["comes"]);
+    assert_eq!(shop.runs("comes"), 1);
+    // The restart also freed the lock, so a worker that had just leased the job may have run it.
+    assert!(shop.runs("lost") <= 1);
     worker.stop().await;
 }
 
