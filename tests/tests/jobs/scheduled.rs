@@ -16,7 +16,9 @@ async fn idle_worker_runs_job_at_its_time_before_later_one() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let call = |name: &str| ship(&shop, 7, name.into(), Action::Succeed);
-        let worker = WorkerTask::start(shop.worker(fixture.another_manager()).poll_interval(DAY));
+        // Behind a pooler, no job is announced.
+        let interval = if fixture.name() == "pgbouncer" { ms(200) } else { DAY };
+        let worker = WorkerTask::start(shop.worker(fixture.another_manager()).poll_interval(interval));
         let tomorrow = SystemTime::now() + DAY;
         let reminder = locks.queue().enqueue(call("reminder")).at(tomorrow).await.unwrap();
         assert_eq!(call("direct").await.unwrap(), Outcome::Done(7));
