@@ -148,6 +148,7 @@ pub mod postgres {
 #[cfg(feature = "__simulation")]
 #[doc(hidden)]
 pub mod simulation {
+    pub use crate::backend::claim::NEXT_TIMESTAMP;
     pub use crate::backend::net::stream::{Connecting, Network, Stream};
 }
 

@@ -92,9 +92,22 @@ pub(crate) struct OwnerToken {
     pub(crate) mode: LockMode,
 }
 
+#[cfg(feature = "__simulation")]
+thread_local! {
+    /// If set, this counter replaces the wall clock in owner tokens, in Unix milliseconds. Clients
+    /// and scripts compare those times, so the real clock would make a simulation nondeterministic.
+    pub static NEXT_TIMESTAMP: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+}
+
 impl OwnerToken {
     /// Sets `since` to the wall-clock time, on which no guarantee depends.
     pub(crate) fn stamp(&mut self) {
+        #[cfg(feature = "__simulation")]
+        if let Some(now) = NEXT_TIMESTAMP.get() {
+            NEXT_TIMESTAMP.set(Some(now + 1));
+            self.since = now;
+            return;
+        }
         let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.since = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     }

@@ -10,7 +10,7 @@
 
 mod admin;
 pub(crate) mod capabilities;
-mod claim;
+pub(crate) mod claim;
 mod cleanup;
 mod error;
 #[cfg(feature = "queue")]

@@ -3,7 +3,6 @@
 //! A claim's value has these fields, with tabs between them: token and owner label, function, time,
 //! and optionally a mode.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use super::Server;
@@ -117,13 +116,6 @@ pub(crate) fn identity(value: &[u8]) -> &[u8] {
 pub(crate) fn mentions(text: &[u8], claim: &[u8]) -> bool {
     let token = fields(claim).next().and_then(|identity| identity.split(' ').next());
     token.is_some_and(|token| String::from_utf8_lossy(text).contains(token))
-}
-
-/// Returns the byte range of the timestamp in a claim's value.
-pub(crate) fn time_field(value: &[u8]) -> Option<Range<usize>> {
-    let mut fields = fields(value);
-    let start = fields.next()?.len() + fields.next()?.len() + 2;
-    Some(start..start + fields.next()?.len())
 }
 
 /// Whether the claim's value describes a shared lock or a permit.

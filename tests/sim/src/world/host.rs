@@ -8,8 +8,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use turmoil::net::{TcpListener, TcpStream};
 
-use super::lock;
-use super::timestamps::Timestamps;
 use crate::server::{Server, resp};
 
 /// Where every server listens.
@@ -19,8 +17,6 @@ pub(super) const PORT: u16 = 6379;
 #[derive(Clone)]
 pub(super) struct Host {
     server: Arc<Mutex<Server>>,
-    /// The substituted timestamps. They survive a restart, because stored values may contain them.
-    timestamps: Arc<Mutex<Timestamps>>,
     /// Whether the server is frozen. tokio's `watch` would wake tasks in a nondeterministic order.
     frozen: Arc<(AtomicBool, Notify)>,
 }
@@ -29,7 +25,6 @@ impl Host {
     pub(super) fn new(server: Server) -> Self {
         Self {
             server: Arc::new(Mutex::new(server)),
-            timestamps: Arc::default(),
             frozen: Arc::default(),
         }
     }
@@ -67,10 +62,8 @@ impl Host {
         let (mut incoming, mut outgoing) = stream.into_split();
         let (outbox, mut replies) = mpsc::unbounded_channel::<Vec<u8>>();
         let id = self.server().connect(outbox);
-        let timestamps = Arc::clone(&self.timestamps);
         tokio::task::spawn_local(async move {
-            while let Some(mut bytes) = replies.recv().await {
-                lock(&timestamps).restore(&mut bytes);
+            while let Some(bytes) = replies.recv().await {
                 if outgoing.write_all(&bytes).await.is_err() {
                     return;
                 }
@@ -81,11 +74,8 @@ impl Host {
         while let Ok(read @ 1..) = incoming.read(&mut chunk).await {
             buffer.extend_from_slice(&chunk[..read]);
             // After a freeze, the server executes buffered commands even if the client has timed out.
-            while let Ok(Some(mut command)) = resp::next_command(&mut buffer) {
+            while let Ok(Some(command)) = resp::next_command(&mut buffer) {
                 self.thawed().await;
-                for argument in &mut command {
-                    lock(&self.timestamps).substitute(argument);
-                }
                 let now = turmoil::sim_elapsed().unwrap_or_default();
                 self.server().handle(id, &command, now);
             }

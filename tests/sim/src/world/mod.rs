@@ -4,7 +4,6 @@ mod faults;
 mod host;
 mod machine;
 mod network;
-mod timestamps;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -47,6 +46,7 @@ impl World {
     pub(crate) fn new(plan: &Plan, printed: bool) -> std::io::Result<Self> {
         // Seed the library's own randomness, such as its retry jitter.
         fastrand::seed(plan.seed);
+        lock_runtime::simulation::NEXT_TIMESTAMP.set(Some(1_800_000_000_000));
         let plan = Arc::new(plan.clone());
         let mut sim = turmoil::Builder::new()
             .rng_seed(plan.seed)
