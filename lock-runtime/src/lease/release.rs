@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::task::unconstrained;
+use tokio_util::sync::CancellationToken;
 
 use crate::backend::{AfterRelease, BackendError, BackendResult, Claim, Release, Released, runtime_ended};
 use crate::background::clock::BootInstant;
@@ -138,7 +139,9 @@ fn start(
         (Arc::clone(leases), Arc::clone(lease), written.clone()),
         &lease.claim.keys,
     );
+    let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
     let task = start_for(leases, keys, async move {
+        let _in_flight = in_flight;
         release(&owned.0, &owned.1, lost, &owned.2).await
     });
     PendingRelease { task, written }
@@ -177,8 +180,8 @@ fn start_with_result(
     lease: &Arc<LeaseInner>,
     lost: Option<LostReason>,
 ) -> Option<Task<ReleaseOutcome>> {
-    let pending = lease.result.get()?;
-    let (released, result) = (pending.released.clone().drop_guard(), pending.get()?);
+    let result = lease.result.get()?.get()?;
+    let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
     // Count as a held lease, so that a shutdown allows its whole grace period for caching the
     // result.
     let held = lease.context.held_leases.token();
@@ -192,7 +195,7 @@ fn start_with_result(
         } else {
             release(&owned, &lease, lost, &[]).await
         };
-        drop((held, released));
+        drop((held, in_flight));
         outcome
     }))
 }

@@ -294,17 +294,14 @@ pub(super) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
 fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
     // Without `hold_at_least` there is nothing to undo: the release has deleted the lock, and a
     // renewal never recreates it.
-    if lease.options.hold_at_least.is_none() {
+    let Some(first_release) = lease.first_release.clone() else {
         return;
-    }
+    };
     let (tasks, lease) = (&lease.context.tasks, Arc::clone(lease));
     background.spawn(tasks.track_future(async move {
-        // Wait for the first release, so that this one cannot free the lock before the result is
-        // cached.
-        #[cfg(feature = "once")]
-        if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
-            pending.released.cancelled().await;
-        }
+        // If this release overtook the first one, that would report the lease as lost, or cache its
+        // result after the lock is free.
+        first_release.cancelled().await;
         let (backend, parts) = (&lease.context.backend, lease.claim.parts());
         let release = |part| backend.release(part, Release::new(lease.after_release()), lease.options.ttl);
         // The backend retries a release that fails.
@@ -452,6 +449,21 @@ mod tests {
             sleep(SECOND * 5).await;
             assert_eq!(backend.released(began), releases);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_release_waits_for_first_one() {
+        let replies = [ms(500), AT_ONCE].map(|takes| (takes, Ok(backend::Released::Done)));
+        let (backend, manager) = MockBackend::default().releases(replies).manager();
+        *backend.renewal_takes.lock().unwrap() = ms(200);
+        let began = Instant::now();
+        let held = lease(&manager, &long_options().hold_at_least(ms(1)));
+        sleep(ms(1)).await;
+        backend.data_loss.send_modify(|count| *count += 1);
+        sleep(ms(99)).await;
+        drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::lease::release::Until::Answered));
+        sleep(SECOND * 5).await;
+        assert_eq!(backend.released(began), [100, 600]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use serde_json::json;
 use serde_json::value::RawValue;
-use tokio_util::sync::CancellationToken;
 
 use crate::duration::millis;
 use crate::encoding::{EncodingError, Fields, ReadBack, field, hash_value, object};
@@ -172,8 +171,6 @@ pub(crate) struct PendingResult {
     pub(crate) is_tied: AtomicBool,
     /// The value that a tied transaction has stored, once the server has confirmed the commit.
     pub(crate) committed: OnceLock<Box<RawValue>>,
-    /// Cancelled when the request that stores the record and releases the lock has ended.
-    pub(crate) released: CancellationToken,
 }
 
 impl PendingResult {
@@ -183,7 +180,6 @@ impl PendingResult {
             record: Mutex::new(None),
             is_tied: AtomicBool::new(false),
             committed: OnceLock::new(),
-            released: CancellationToken::new(),
         }
     }
 

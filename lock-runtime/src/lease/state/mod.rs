@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::backend::{AfterRelease, BackendErrorKind, BackendResult, Claim, Renewed};
@@ -70,6 +71,9 @@ pub(crate) struct LeaseInner {
     /// body starts.
     #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::once::record::PendingResult>>,
+    /// Cancelled when the first release has ended. Only a lease with `hold_at_least` has this
+    /// token, because no other is released twice.
+    pub(crate) first_release: Option<CancellationToken>,
     /// The timer that renews this lease, and the lease's entry there.
     pub(crate) timer: OnceLock<(Weak<Timer<Arc<LeaseInner>>>, TimerKey)>,
     signals: OnceLock<Box<Signals>>,
@@ -181,6 +185,7 @@ impl LeaseInner {
             hand_offs: grant.hand_offs,
             place: grant.place,
             metrics: options.metrics.granted(),
+            first_release: options.hold_at_least.map(|_| CancellationToken::new()),
             options,
             context,
             clock,
