@@ -331,9 +331,12 @@ async fn cancelled_acquire_sends_one_release_per_key() {
         // Load the scripts. The body is slow, because only then does the release use a script.
         request.run(tokio::time::sleep(ms(100))).await.unwrap();
     }
+    // On a busy machine, a reply could otherwise arrive within the first poll.
+    proxy.freeze();
     for request in requests("second") {
         assert!(request.ttl(LONG).acquire().now_or_never().is_none());
     }
+    proxy.thaw();
     // The shutdown waits for all releases.
     locks.shutdown(TIMEOUT).await;
     assert_eq!(fixture.server().unwrap().cli(&["KEYS", "lock:second:*"]), "");

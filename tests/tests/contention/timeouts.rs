@@ -104,16 +104,21 @@ async fn waiters_timing_out_during_grant_either_hold_or_conflict() {
         let locks = manager(&fixture, true).await;
         for round in 0..30 {
             let guard = hold(fixture.another_manager()).await;
-            let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks).wait(ms(100)))).collect();
+            let deadline = Instant::now() + ms(100);
+            // Not `start_waiter`: on a busy machine, this wait can end within the first poll.
+            let calls = [(); 4].map(|()| request(&locks).wait(ms(100)).acquire());
+            let waiters = calls.map(|call| spawn(async { (call.await, Instant::now()) }));
             tokio::time::sleep(ms(85 + round)).await;
+            let released = Instant::now();
             guard.release().await.unwrap();
             for call in waiters {
-                match call.await {
-                    Ok(guard) => {
+                match call.await.unwrap() {
+                    (Ok(guard), ended) => {
+                        assert!(ended >= released, "a held lock was acquired");
                         guard.lease().ensure_held().unwrap();
                         guard.release().await.unwrap();
                     }
-                    Err(error) => assert!(error.is_conflict(), "{error:?}"),
+                    (Err(error), ended) => assert!(error.is_conflict() && ended >= deadline, "{error:?}"),
                 }
             }
             let next = soon("the lock is free", fixture.manager().lock("job").wait(LONG).acquire()).await;
