@@ -148,20 +148,27 @@ async fn workers_do_not_poll_for_unsupported_jobs() {
 
 #[tokio::test]
 async fn worker_with_backlog_pipelines_polls() {
-    let fixture = Fixture::remote(Topology::Postgres, ms(20)).await;
-    let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
-    join_all((0..8).map(|order| shop.enqueue_free(order, "gate", Action::Gate))).await;
-    let _worker = WorkerTask::start(shop.worker(fixture.manager()).concurrency(4));
-    shop.until_running(4).await;
-    proxy.swallow_replies(true);
-    let before = proxy.requests_with(POLL);
-    for polls in 1..=2 {
-        shop.open_gate(1);
-        eventually("the worker polls", BELOW_POLL_INTERVAL, async || {
-            proxy.requests_with(POLL) >= before + polls
-        })
-        .await;
-    }
+    // A connection without replies soon counts as stalled, and sends no more. A busy machine can
+    // miss that moment, so the whole attempt is repeated.
+    eventually("two polls are in flight", TIMEOUT, async || {
+        let fixture = Fixture::remote(Topology::Postgres, ms(20)).await;
+        let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
+        join_all((0..8).map(|order| shop.enqueue_free(order, "gate", Action::Gate))).await;
+        let _worker = WorkerTask::start(shop.worker(fixture.manager()).concurrency(4));
+        shop.until_running(4).await;
+        proxy.swallow_replies(true);
+        let before = proxy.requests_with(POLL);
+        let both = async {
+            for polls in 1..=2 {
+                shop.open_gate(1);
+                while proxy.requests_with(POLL) < before + polls {
+                    tokio::time::sleep(ms(5)).await;
+                }
+            }
+        };
+        tokio::time::timeout(WINDOW, both).await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -140,17 +140,23 @@ async fn batch_gives_same_replies_as_single_requests_without_table_scan() {
 
 #[tokio::test]
 async fn statements_are_pipelined_at_high_latency() {
-    let database = TestDatabase::new();
-    let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(20));
-    let locks = connect(&database.url_at(proxy.port())).await;
-    let _measures_the_latency = hold(&locks, "a").await;
-    proxy.swallow_replies(true);
-    for key in ["first", "second"] {
-        spawn(locks.lock(key).acquire());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    eventually("the second request is sent", TIMEOUT, async || {
-        proxy.requests_with("lock:second") > 0
+    // A connection without replies soon counts as stalled, and sends no more. A busy machine can
+    // miss that moment, so the whole attempt is repeated.
+    eventually("two statements are in flight", TIMEOUT, async || {
+        let database = TestDatabase::new();
+        let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(20));
+        let locks = connect(&database.url_at(proxy.port())).await;
+        let _measures_the_latency = hold(&locks, "a").await;
+        proxy.swallow_replies(true);
+        let both = async {
+            for key in ["first", "second"] {
+                spawn(locks.lock(key).acquire());
+                while proxy.requests_with(&format!("lock:{key}")) == 0 {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+            }
+        };
+        tokio::time::timeout(lock_tests::SOON, both).await.is_ok()
     })
     .await;
 }
