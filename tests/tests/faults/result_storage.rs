@@ -143,27 +143,29 @@ async fn lost_reply_at_any_step_causes_no_second_run() {
 #[tokio::test]
 async fn late_renewal_reply_does_not_release_before_result_is_stored() {
     let fixture = Fixture::remote(Topology::Redis, ms(40)).await;
-    let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
-    let request = |key| {
-        let request = locks.lock(key).renew_every(ms(100));
-        request.hold_at_least(ms(1))
-    };
-    // Load the renewal and release scripts, but not the one that stores a result. Storing then takes
-    // two requests.
-    let holding = locks.lock("known").hold_at_least(TIMEOUT);
-    holding.run(async {}).await.unwrap();
-    let guard = request("renewed").acquire().await.unwrap();
-    lock_tests::until_renewed(guard.lease()).await;
-    guard.release().await.unwrap();
-
-    let first = request("job").run_once(REMEMBERED, async {
+    let (server, proxy) = (fixture.server().unwrap(), &fixture.proxies()[0]);
+    let request = || fixture.manager().lock("job").renew_every(ms(100)).hold_at_least(ms(1));
+    let until_sent = async |requests| {
         let before = proxy.requests_with("lock:job");
-        while proxy.requests_with("lock:job") == before {
+        while proxy.requests_with("lock:job") < before + requests {
             sleep(ms(1)).await;
         }
+    };
+    let (send_end, end) = oneshot::channel();
+    let first = request().run_once(REMEMBERED, async {
+        // The server refuses the result, and the body ends while a renewal is in flight.
+        server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+        until_sent(1).await;
+        send_end.send(()).unwrap();
         Ok::<_, ()>(1)
     });
-    first.await.unwrap().unwrap();
-    let second = request("job").run_once(REMEMBERED, async { Ok::<_, ()>(2) });
+    let retries = async {
+        end.await.unwrap();
+        until_sent(6).await;
+    };
+    lock_tests::poll_until(first, retries).await;
+    assert!(server.exists("lock:job"));
+    server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
+    let second = request().run_once(REMEMBERED, async { Ok::<_, ()>(2) });
     assert_eq!(second.await.unwrap(), Ok(1));
 }
