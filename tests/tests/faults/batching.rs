@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::LostReason;
 use lock_tests::common::{LONG, ms};
-use lock_tests::{
-    Fixture, RedisServer, SOON, TIMEOUT, Topology, eventually, poll_until, spawn, until_waited_for, within,
-};
+use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, Topology, eventually, spawn, until_waited_for, within};
+use tokio::task::unconstrained;
+use tokio::time::timeout;
 
 use crate::support::redis;
 
@@ -153,14 +154,19 @@ async fn forbidden_key_fails_only_its_own_request_in_batch() {
 
 #[tokio::test]
 async fn cancelled_unsent_acquire_sends_no_release() {
-    /// The maximum number of acquires in flight on a connection. Each of these may need a release.
+    /// The maximum number of acquires in flight on a connection.
     const IN_FLIGHT: usize = 4_096;
     let fixture = Fixture::remote(Topology::Redis, ms(1)).await;
-    let (server, locks) = (fixture.server().unwrap(), fixture.manager());
-    fixture.proxies()[0].set_rtt(Duration::from_secs(1));
-    let call = |number| locks.lock(format!("job:{number}")).ttl(LONG).acquire();
-    let sent = eventually("acquires arrive", TIMEOUT, async || calls(server, "set") > 0);
-    poll_until(join_all((0..5 * IN_FLIGHT).map(call)), sent).await;
+    let (server, proxy, locks) = (fixture.server().unwrap(), &fixture.proxies()[0], fixture.manager());
+    let call = |key: &str| locks.lock(key).ttl(LONG).acquire();
+    proxy.freeze();
+    let mut sent: Vec<_> = (0..IN_FLIGHT)
+        .map(|number| call(&format!("job:{number}")).boxed())
+        .collect();
+    sent.retain_mut(|call| unconstrained(call).now_or_never().is_none());
+    drop(timeout(ms(200), call("unsent")).await);
+    drop(sent);
+    proxy.thaw();
     // `inspect` uses the same connection, so its reply shows that all sent acquires have run.
     // It waits behind them, and may time out on a busy machine.
     eventually("inspect replies", TIMEOUT, async || locks.inspect("job").await.is_ok()).await;
@@ -168,6 +174,7 @@ async fn cancelled_unsent_acquire_sends_no_release() {
         !server.keys().iter().any(|key| key.starts_with("lock:job:"))
     })
     .await;
-    let (acquires, releases) = (calls(server, "set"), calls(server, "evalsha") + calls(server, "eval"));
-    assert!(releases <= acquires + IN_FLIGHT, "{releases} for {acquires} acquires");
+    // On a busy machine, an earlier acquire may time out and make room.
+    let was_sent = proxy.requests_with("SET\r\n$11\r\nlock:unsent") > 0;
+    assert!(was_sent || proxy.requests_with("lock:unsent") == 0);
 }
