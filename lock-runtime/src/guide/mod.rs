@@ -28,6 +28,7 @@ pub mod getting_started {}
 #[doc = include_str!("protecting_data.md")]
 pub mod protecting_data {}
 
+#[cfg(any(not(doctest), feature = "axum"))]
 #[doc(alias = "axum", alias = "actix", alias = "tonic", alias = "cancellation")]
 /// Web services: a locked handler, errors, clients that disconnect, streams and shutdown.
 ///

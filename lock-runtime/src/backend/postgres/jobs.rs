@@ -206,7 +206,7 @@ impl JobBackend for PostgresJobBackend {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "__all_tests"))]
 mod tests {
     use lock_test_postgres::TestDatabase;
 

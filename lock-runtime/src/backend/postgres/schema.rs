@@ -1,7 +1,7 @@
 //! Creates and upgrades the schema `distributed_lock`. CONTRIBUTING.md has the rules for changing
 //! it.
 
-#[cfg(all(test, feature = "queue"))]
+#[cfg(all(test, feature = "__all_tests"))]
 mod tests;
 
 use std::ops::Range;

@@ -33,9 +33,9 @@ mod schedules;
 mod scripts;
 mod server_check;
 mod subscriptions;
-#[cfg(test)]
+#[cfg(all(test, feature = "__all_tests"))]
 mod test_server;
-#[cfg(test)]
+#[cfg(all(test, feature = "__all_tests"))]
 mod tests;
 
 use std::collections::BTreeMap;

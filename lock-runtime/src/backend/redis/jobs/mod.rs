@@ -6,7 +6,7 @@
 mod repair;
 mod reply;
 mod scripts;
-#[cfg(test)]
+#[cfg(all(test, feature = "__all_tests"))]
 pub(super) mod tests;
 
 #[cfg(feature = "__admin")]
