@@ -100,8 +100,5 @@ fn with_database(shell: &Shell, command: &mut Command) -> Result<()> {
 
 /// Returns a cargo command in the example's folder.
 pub(crate) fn cargo(shell: &Shell, arguments: &str) -> Command {
-    let mut command = shell.cargo(arguments.split(' '));
-    command.current_dir(shell.root().join(FOLDER));
-    command.env("CARGO_TARGET_DIR", shell.target());
-    command
+    shell.cargo_in(FOLDER, arguments)
 }

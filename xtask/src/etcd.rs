@@ -6,10 +6,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::packages;
 use crate::shell::Shell;
-use crate::{ci, packages};
 
-const PACKAGE: &str = "lock-etcd";
 /// Debian's packages for x86-64, each with its SHA-256 and the subfolder for its programs. They are
 /// only unpacked, because the first two are for Debian 13. The etcd in Debian 12 and conda-forge
 /// lacks the fix for stalled leaders.
@@ -91,32 +90,42 @@ pub(crate) fn provide(shell: &Shell) -> Result<PathBuf> {
 /// When a program is missing, or a test fails.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     let programs = provide(shell)?;
-    let cargo = |arguments: &str| -> Command {
-        let mut command = shell.cargo(arguments.split(' '));
+    let cargo = |arguments| {
+        let mut command = cargo(shell, arguments);
         command.env("ETCD_BIN", &programs);
         command
     };
     if flags.serve {
         let mut serve = cargo("run --quiet --package lock-tests --no-default-features --bin test-child etcd");
-        return shell.run(serve.stdin(Stdio::inherit()));
+        return shell.run(serve.current_dir(shell.root()).stdin(Stdio::inherit()));
     }
-    let mut chaos = cargo("test --package lock-etcd --test chaos");
+    let mut chaos = cargo("test --locked --test chaos");
     if let Some(minutes) = flags.minutes {
         return shell.run(chaos.env("LOCK_TESTS_SECONDS", (minutes * 60).to_string()));
     }
-    shell.run(&mut cargo("test --package lock-etcd"))?;
+    shell.run(&mut cargo("test --locked"))?;
     shell.run(&mut cargo(
-        "test --package lock-etcd --test=behaviour --test=cluster --test=quickstart -- --test-threads=4",
+        "test --locked --test=behaviour --test=cluster --test=quickstart -- --test-threads=4",
     ))?;
     shell.run(&mut chaos)
 }
 
-/// Lints and tests `lock-etcd` for `cargo xtask ci`. The other steps skip it, because it needs `protoc`.
+/// Lints and tests `lock-etcd` for `cargo xtask ci`.
 ///
 /// # Errors
 /// When clippy or rustdoc reports a warning, or a test fails.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     provide(shell)?;
-    ci::lint_package(shell, PACKAGE)?;
+    shell.run(&mut cargo(shell, "fmt --check"))?;
+    shell.run(&mut cargo(
+        shell,
+        "clippy --locked --all-targets --test=* -- -D warnings",
+    ))?;
+    shell.run(cargo(shell, "doc --no-deps").env("RUSTDOCFLAGS", "-D warnings"))?;
     run(shell, &Flags::default())
+}
+
+/// Returns a cargo command in the workspace of `lock-etcd`.
+pub(crate) fn cargo(shell: &Shell, arguments: &str) -> Command {
+    shell.cargo_in("lock-etcd", arguments)
 }

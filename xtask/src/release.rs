@@ -7,11 +7,11 @@ use anyhow::Result;
 use crate::etcd;
 use crate::shell::Shell;
 
-const CRATES: [&str; 6] = [
+/// The published crates of the root workspace.
+const CRATES: [&str; 5] = [
     "lock-macros",
     "lock-runtime",
     "lock-cli",
-    "lock-etcd",
     "lock-kubernetes",
     "lock-mysql",
 ];
@@ -23,7 +23,11 @@ const CRATES: [&str; 6] = [
 pub(crate) fn dry_run(shell: &Shell) -> Result<()> {
     etcd::provide_protoc(shell)?;
     let mut command = shell.cargo(["publish", "--dry-run", "--allow-dirty", "--registry=crates-io"]);
-    shell.run(command.args(CRATES.map(|name| format!("--package={name}"))))
+    shell.run(command.args(CRATES.map(|name| format!("--package={name}"))))?;
+    // The registry may not have this version of the library yet.
+    let mut command = etcd::cargo(shell, "publish --dry-run --allow-dirty --registry=crates-io --config");
+    let library = shell.root().join("lock-runtime");
+    shell.run(command.arg(format!("patch.crates-io.lock-runtime.path='{}'", library.display())))
 }
 
 /// Builds the documentation of each crate alone, with the settings that docs.rs would use.
@@ -34,7 +38,7 @@ pub(crate) fn docs_rs(shell: &Shell) -> Result<()> {
     etcd::provide_protoc(shell)?;
     // docs.rs does not have our `.cargo/config.toml`, which Cargo finds by the working directory.
     let elsewhere = tempfile::tempdir()?;
-    for name in CRATES {
+    for name in CRATES.into_iter().chain(["lock-etcd"]) {
         let path = shell.root().join(name).join("Cargo.toml");
         let manifest = fs::read_to_string(&path)?;
         let setting = |name| docs_rs_setting(&manifest, name);

@@ -67,6 +67,14 @@ impl Shell {
         command
     }
 
+    /// A cargo command for the separate workspace in `folder`, which shares our target directory.
+    pub(crate) fn cargo_in(&self, folder: &str, arguments: &str) -> Command {
+        let mut command = self.cargo(arguments.split(' '));
+        command.current_dir(self.root.join(folder));
+        command.env("CARGO_TARGET_DIR", self.target());
+        command
+    }
+
     /// Returns a command that runs in the workspace's root.
     ///
     /// It removes the package variables that `cargo run` has set. Otherwise build scripts that read
