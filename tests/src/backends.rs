@@ -4,12 +4,14 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use lock_runtime::store::LockStore;
 use lock_runtime::{LockManager, LockManagerBuilder};
 use lock_test_postgres::TestDatabase;
 
-use crate::{Proxy, RedisServer, Remote, Topology};
+use crate::any_server::LOCKS_IN_USE;
+use crate::{Backend, Proxy, RedisServer, Remote, Server, Topology};
 
 /// The environment variable that names the backends of [`each_backend`], with commas between them.
 pub const BACKENDS: &str = "LOCK_TESTS_BACKENDS";
@@ -94,6 +96,16 @@ impl Fixture {
         Fixture::new("redis", server.url(), Servers::Redis(server)).await
     }
 
+    /// A fixture on this backend. Its PostgreSQL server is shared, so the test must not break it.
+    pub async fn of(backend: Backend) -> Fixture {
+        fixture_named(backend.topology().name()).await
+    }
+
+    /// A fixture on a server that the test keeps, so that it can break it.
+    pub async fn on(server: &dyn Server) -> Fixture {
+        Fixture::new("own server", server.url(), Servers::None).await
+    }
+
     /// A fixture on a PostgreSQL database of its own.
     pub async fn postgres() -> Fixture {
         Fixture::on_database("postgres", TestDatabase::new()).await
@@ -129,6 +141,18 @@ impl Fixture {
         match &self.servers {
             Servers::Postgres(database) | Servers::Remote(Remote::Postgres(_, database)) => Some(database),
             _ => None,
+        }
+    }
+
+    /// See [`Server::locks_in_use`]. A backend without a single server shows only its held locks.
+    pub async fn locks_in_use(&self) -> Vec<String> {
+        match (self.server(), self.database()) {
+            (Some(server), _) => server.locks_in_use(),
+            (_, Some(database)) => database.sql(LOCKS_IN_USE).lines().map(str::to_owned).collect(),
+            _ => {
+                let holders = self.manager().holders("");
+                holders.map(|holder| holder.unwrap().key().to_string()).collect().await
+            }
         }
     }
 

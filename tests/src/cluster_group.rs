@@ -54,7 +54,7 @@ impl ClusterGroup {
                 .set("repl-diskless-sync-delay", 0);
         });
         let proxies: Vec<_> = if behind_proxies {
-            nodes.iter().map(Proxy::to).collect()
+            nodes.iter().map(|server| Proxy::to(server)).collect()
         } else {
             Vec::new()
         };

@@ -1,7 +1,6 @@
 //! Checks the holds of one lock for overlaps, and for fencing tokens that do not increase.
 //!
-//! It counts violations, so a chaos run can report them. [`history`](crate::history) also handles
-//! re-entry and unknown outcomes, but stops at the first violation.
+//! It counts violations, so a chaos run can report them.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -60,6 +60,7 @@
 #[doc = include_str!("../README.md")]
 mod readme {}
 
+pub mod any_server;
 pub mod authority;
 pub mod backends;
 pub mod cancellation;
@@ -68,7 +69,6 @@ pub mod common;
 pub mod config;
 pub mod contest;
 pub mod etcd;
-pub mod history;
 pub mod holds;
 pub mod kubernetes;
 pub mod load;
@@ -90,11 +90,13 @@ pub mod task;
 pub mod traces;
 pub mod waiting;
 
+pub use any_server::{Backend, Server};
 pub use authority::Authority;
 pub use backends::{Fixture, each_backend, each_topology};
 pub use cancellation::{DropPoint, drop_at, drop_at_each_await};
 pub use cluster_group::ClusterGroup;
 pub use load::at_rate;
+pub use lock_test_macros::on_each_server;
 pub use migration::Migration;
 pub use proxy::Proxy;
 pub use redlock_group::RedlockGroup;

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 
 use self::link::connection;
 use self::trigger::{Fault, Swallow, Trigger};
-use crate::{RedisServer, eventually_blocking};
+use crate::{Server, eventually_blocking};
 
 mod link;
 mod trigger;
@@ -20,6 +20,7 @@ mod trigger;
 #[derive(Debug)]
 pub struct Proxy {
     address: SocketAddr,
+    url: String,
     shared: Arc<Shared>,
 }
 
@@ -84,8 +85,10 @@ struct Rules {
 
 impl Proxy {
     /// Starts a proxy in front of `server`.
-    pub fn to(server: &RedisServer) -> Proxy {
-        Proxy::to_port(server.port())
+    pub fn to(server: &dyn Server) -> Proxy {
+        let mut proxy = Proxy::to_port(server.port());
+        proxy.url = server.url_at(proxy.port());
+        proxy
     }
 
     /// Starts a proxy in front of a port of 127.0.0.1.
@@ -122,8 +125,10 @@ impl Proxy {
                 });
             })
             .unwrap();
+        let address = bound.recv().unwrap();
         Proxy {
-            address: bound.recv().unwrap(),
+            address,
+            url: format!("redis://{address}"),
             shared,
         }
     }
@@ -151,9 +156,9 @@ impl Proxy {
         self.rules().rewrites.push((bulk(from), bulk(to)));
     }
 
-    /// `redis://127.0.0.1:<port of the proxy>`
+    /// The server's URL with the port of the proxy. A bare port counts as a Redis server.
     pub fn url(&self) -> String {
-        format!("redis://{}", self.address)
+        self.url.clone()
     }
 
     /// The port that clients connect to.
@@ -279,7 +284,7 @@ impl Proxy {
     }
 
     /// Sends new connections to `server`. Open ones stay where they are.
-    pub fn lead_to(&self, server: &RedisServer) {
+    pub fn lead_to(&self, server: &dyn Server) {
         self.lead_to_port(server.port());
     }
 

@@ -30,7 +30,7 @@ impl RedlockGroup {
     /// Starts `count` servers behind proxies. The URLs lead to the proxies.
     pub fn behind_proxies(count: usize) -> RedlockGroup {
         let mut group = RedlockGroup::start(count);
-        group.proxies = group.members.iter().map(Proxy::to).collect();
+        group.proxies = group.members.iter().map(|server| Proxy::to(server)).collect();
         group
     }
 

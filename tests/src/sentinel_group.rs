@@ -89,7 +89,12 @@ impl SentinelGroup {
     /// Puts a proxy between clients and each process, also after a failover. The processes still
     /// reach each other directly.
     pub fn behind_proxies(mut self) -> SentinelGroup {
-        self.proxies = self.sentinels.iter().chain(&self.servers).map(Proxy::to).collect();
+        self.proxies = self
+            .sentinels
+            .iter()
+            .chain(&self.servers)
+            .map(|server| Proxy::to(server))
+            .collect();
         let (to_sentinels, to_servers) = self.proxies.split_at(self.sentinels.len());
         for to_sentinel in to_sentinels {
             for (server, to_server) in self.servers.iter().zip(to_servers) {

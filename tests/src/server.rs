@@ -223,16 +223,6 @@ impl RedisServer {
         crate::eventually("the wait queue is empty", crate::TIMEOUT, is_empty).await;
     }
 
-    /// The last stream id from which a fencing token was made, in the default namespace. Each
-    /// executed acquire changes it.
-    pub fn last_fence_id(&self) -> Option<String> {
-        let info = self
-            .try_cli(&["XINFO", "STREAM", "lock:distributed-lock:fences"])
-            .ok()?;
-        let mut lines = info.lines().skip_while(|line| *line != "last-generated-id");
-        lines.nth(1).map(str::to_owned)
-    }
-
     /// All keys of database 0, sorted.
     pub fn keys(&self) -> Vec<String> {
         let mut keys: Vec<String> = self.cli(&["KEYS", "*"]).lines().map(str::to_owned).collect();

@@ -38,7 +38,16 @@ pub struct PostgresServer(ServerProcess);
 impl PostgresServer {
     /// Starts a server with `fsync` off. A kill still loses the data that is in the server's buffers.
     pub fn start() -> Self {
-        let process = ServerProcess::new();
+        let mut server = Self(ServerProcess::new());
+        server.restart_empty();
+        server
+    }
+
+    /// Kills the server if it runs, and starts it on the same port with a new data directory.
+    pub fn restart_empty(&mut self) {
+        self.kill();
+        let process = &self.0;
+        output(process.command("rm").args(["-rf", "data"])).unwrap();
         output(process.command("cp").arg("-Rp").arg(&*TEMPLATE).arg("data")).unwrap();
         process.write(
             "data/postgresql.conf",
@@ -48,9 +57,7 @@ impl PostgresServer {
             "data/pg_hba.conf",
             "local all all trust\nhost all guarded all scram-sha-256\nhost all,replication all all trust\n",
         );
-        let mut server = Self(process);
-        server.restart();
-        server
+        self.restart();
     }
 
     /// Starts a standby of this server.
@@ -93,9 +100,13 @@ impl PostgresServer {
 
     /// Runs SQL in the database `shop`, as the superuser. Returns a line for each row.
     pub fn sql(&self, sql: &str) -> String {
+        self.try_sql(sql).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
+    }
+
+    /// Like [`sql`](Self::sql), but returns an error instead of panicking.
+    pub fn try_sql(&self, sql: &str) -> Result<String, String> {
         // Use the Unix socket, because a test may require TLS on TCP.
-        let mut psql = psql(&self.0.folder, self.port(), "shop");
-        output(psql.args(["-c", sql])).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
+        output(psql(&self.0.folder, self.port(), "shop").args(["-c", sql]))
     }
 
     /// A command for the `psql` of the server's version, without arguments.

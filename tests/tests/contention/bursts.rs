@@ -7,7 +7,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Fixture, TIMEOUT, Topology, each_backend, eventually, poll_until, until_waited_for, within};
+use lock_tests::{
+    Backend, Fixture, Proxy, TIMEOUT, Topology, each_backend, eventually, on_each_server, poll_until, until_waited_for,
+    within,
+};
 use tokio::sync::oneshot;
 
 use crate::support::{LONG, Waiter, hold, ms, request, start_waiter};
@@ -285,10 +288,11 @@ async fn multi_key_readers_share_position_and_are_admitted_together() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn concurrent_calls_get_increasing_fences_per_key() {
-    let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
-    let (locks, server) = (fixture.manager(), fixture.server().unwrap());
+async fn concurrent_calls_get_increasing_fences_per_key(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), ms(10)).await;
+    let locks = fixture.manager();
     let call = async |key: usize| {
         let guard = locks.lock(format!("order:{key}")).acquire().await.unwrap();
         let fence = guard.lease().fence();
@@ -298,26 +302,28 @@ async fn concurrent_calls_get_increasing_fences_per_key() {
     let first = join_all((0..200).map(call)).await;
     let second = join_all((0..200).map(call)).await;
     assert!(first.iter().zip(&second).all(|(first, second)| first < second));
-    assert_eq!(server.cli(&["KEYS", "lock:order:*"]), "");
+    assert!(locks.holders("").next().await.is_none());
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn conflict_takes_one_round_trip() {
-    let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
-    let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+async fn conflict_takes_one_round_trip(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
     // Load the script that older servers need.
-    request(locks).run(async {}).await.unwrap();
-    let server = fixture.server().unwrap();
-    server.cli(&["SET", "lock:theirs", "x", "PX", "600000"]);
+    request(&locks).run(async {}).await.unwrap();
+    server.add_foreign_holder("lock:theirs", LONG);
     let error = locks.lock("theirs").wait(Duration::ZERO).acquire().await.unwrap_err();
     assert!((LONG / 2..=LONG).contains(&error.holder().unwrap().remaining()));
     assert_eq!(proxy.requests_with("lock:theirs"), 1);
     assert!(!error.to_string().contains("gave up after"), "{error}");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn cancelled_acquire_sends_one_release_per_key() {
-    let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
+async fn cancelled_acquire_sends_one_release_per_key(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), ms(10)).await;
     let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
     let requests = |round: &str| {
         let key = |name| format!("{round}:{name}");
@@ -339,7 +345,7 @@ async fn cancelled_acquire_sends_one_release_per_key() {
     proxy.thaw();
     // The shutdown waits for all releases.
     locks.shutdown(TIMEOUT).await;
-    assert_eq!(fixture.server().unwrap().cli(&["KEYS", "lock:second:*"]), "");
+    assert!(fixture.another_manager().holders("second:").next().await.is_none());
     for key in ["a", "b", "c", "d"] {
         assert!(proxy.requests_with(&format!("second:{key}")) <= 2, "{key}");
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use lock_runtime::{LockManager, LockRequest};
-use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, spawn, within};
+use lock_tests::{Backend, Fixture, SOON, TIMEOUT, each_backend, on_each_server, spawn, within};
 
 use crate::contender::Contender;
 use crate::support::{
@@ -15,8 +15,9 @@ use crate::support::{
     start_waiter, until_cleaned_up, until_processes_wait, until_queued,
 };
 
+#[on_each_server]
 #[tokio::test]
-async fn killed_first_waiter_delays_others_briefly() {
+async fn killed_first_waiter_delays_others_briefly(backend: Backend) {
     type Request = fn(&LockManager) -> LockRequest;
     // Each case has the backoff of the killed waiter and the request of those behind it.
     let cases: [(&str, Request); 3] = [
@@ -25,7 +26,7 @@ async fn killed_first_waiter_delays_others_briefly() {
         ("usual", request),
     ];
     for (backoff, behind) in cases {
-        let fixture = Fixture::redis().await;
+        let fixture = Fixture::of(backend).await;
         let guard = hold(fixture.manager()).await;
         let mut first = Contender::start(fixture.url(), true).await;
         first.send(&format!("keep job 600000 {backoff}"));
@@ -42,55 +43,58 @@ async fn killed_first_waiter_delays_others_briefly() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn each_killed_waiter_delays_others_briefly() {
+async fn each_killed_waiter_delays_others_briefly(backend: Backend) {
     const DEAD: u32 = 3;
-    let server = RedisServer::start();
-    let (holder, locks) = (connect(&server).await, connect(&server).await);
+    let server = backend.start();
+    let (holder, locks) = (connect(&*server).await, connect(&*server).await);
     let guard = hold(&holder).await;
     let mut dead = Vec::new();
     for number in 1..=DEAD as usize {
         let mut one = Contender::start(&server.url(), number % 2 == 0).await;
         one.send("keep job 600000 usual");
-        until_queued(&server, number).await;
+        until_queued(&*server, number).await;
         dead.push(one);
     }
     let waiters: Vec<_> = (0..5).map(|_| start_waiter(polling_request(&locks))).collect();
-    until_queued(&server, DEAD as usize + 1).await;
+    until_queued(&*server, DEAD as usize + 1).await;
     dead.iter_mut().for_each(Contender::kill);
     guard.release().await.unwrap();
     let bound = DEAD_WAITER_DELAY * DEAD + SOON;
     assert_all_acquire(bound, waiters).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_ttl_of_killed_holder() {
+async fn waiters_acquire_after_ttl_of_killed_holder(backend: Backend) {
     let ttl = Duration::from_secs(2);
-    let server = RedisServer::start();
-    let locks = connect(&server).await;
+    let server = backend.start();
+    let locks = connect(&*server).await;
     let mut holder = Contender::start(&server.url(), true).await;
     holder.send("keep job 2000 seldom");
     let fence = holder.until_acquired().await;
     let waiters: Vec<_> = (0..5).map(|_| start_waiter(request(&locks))).collect();
-    until_queued(&server, 1).await;
+    until_queued(&*server, 1).await;
     holder.kill();
     let left = server
-        .ttl("lock:job")
+        .remaining("lock:job")
         .expect("the lock of a dead process stays until it expires");
     assert!(left <= ttl);
     assert!(assert_all_acquire(left + SOON, waiters).await.first_fence() > fence);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_killed_during_grant_delays_others_briefly() {
-    let server = RedisServer::start();
-    let (holder, locks) = (connect(&server).await, connect(&server).await);
+async fn waiter_killed_during_grant_delays_others_briefly(backend: Backend) {
+    let server = backend.start();
+    let (holder, locks) = (connect(&*server).await, connect(&*server).await);
     let guard = hold(&holder).await;
     let mut front = Contender::start(&server.url(), true).await;
     front.send("keep job 1000 usual");
-    until_queued(&server, 1).await;
+    until_queued(&*server, 1).await;
     let waiters: Vec<_> = (0..3).map(|_| start_waiter(polling_request(&locks))).collect();
-    until_queued(&server, 2).await;
+    until_queued(&*server, 2).await;
     guard.release().await.unwrap();
     front.kill();
     let bound = Duration::from_secs(1) + DEAD_WAITER_DELAY + SOON;

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use lock_runtime::{LockManager, current};
-use lock_tests::{Fixture, RedisServer, TIMEOUT, each_backend, spawn, within};
+use lock_tests::{Backend, Fixture, TIMEOUT, each_backend, on_each_server, spawn, within};
 use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
@@ -65,10 +65,11 @@ async fn managers_with_and_without_hand_off_exclude_each_other() {
     .await;
 }
 
+#[on_each_server]
 #[test]
-fn tasks_on_two_runtimes_exclude_each_other() {
+fn tasks_on_two_runtimes_exclude_each_other(backend: Backend) {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
-    let server = RedisServer::start();
+    let server = backend.start();
     let locks = runtime().block_on(LockManager::connect(&server.url())).unwrap();
     let section = CriticalSection::default();
     std::thread::scope(|scope| {

@@ -1,20 +1,20 @@
 //! Fairness between processes: first come, first served, with equal shares.
 
 use futures_util::future::join_all;
-use lock_tests::{Fixture, RedisServer, TIMEOUT};
+use lock_tests::{Backend, Fixture, TIMEOUT, on_each_server};
 
 use crate::contender::{Contender, Hold, holds};
 use crate::support::{
     assert_acquire_in_order, assert_all_acquire, hold, manager, request, start_waiter, start_waiters,
-    until_processes_wait, until_queued,
+    until_processes_wait,
 };
 
 const PROCESSES: usize = 4;
 
 /// Runs four processes with eight tasks each. Returns the holds from the period in which all four
 /// were contending.
-async fn contended_holds(hand_off: bool) -> Vec<Hold> {
-    let server = RedisServer::start();
+async fn contended_holds(backend: Backend, hand_off: bool) -> Vec<Hold> {
+    let server = backend.start();
     let mut contenders = Vec::new();
     for _ in 0..PROCESSES {
         contenders.push(Contender::start(&server.url(), hand_off).await);
@@ -54,25 +54,33 @@ fn spread(counts: &[usize]) -> usize {
     100 * (most - least) * counts.len() / counts.iter().sum::<usize>()
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn processes_get_equal_shares_without_hand_off() {
-    let holds = contended_holds(false).await;
+async fn processes_get_equal_shares_without_hand_off(backend: Backend) {
+    let holds = contended_holds(backend, false).await;
     let counts = counts(&holds);
     assert!(spread(&counts) <= 15, "{counts:?}");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn processes_get_equal_shares_with_hand_off() {
-    let mut turns = contended_holds(true).await;
+async fn processes_get_equal_shares_with_hand_off(backend: Backend) {
+    let mut turns = contended_holds(backend, true).await;
     // Count consecutive holds of a process as one turn, because their number depends on CPU time.
     turns.dedup_by_key(|hold| hold.process);
     let counts = counts(&turns);
-    assert!(spread(&counts) <= 30, "turns of each process: {counts:?}");
+    // A slow process has more turns, because the time for hand-offs ends before all its calls have run.
+    let least = counts.iter().min().unwrap();
+    assert!(
+        2 * least >= turns.len() / PROCESSES,
+        "turns of each process: {counts:?}"
+    );
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn processes_acquire_in_arrival_order() {
-    let fixture = Fixture::redis().await;
+async fn processes_acquire_in_arrival_order(backend: Backend) {
+    let fixture = Fixture::of(backend).await;
     for hand_off in [true, false] {
         let managers = join_all((0..PROCESSES).map(|_| manager(&fixture, hand_off))).await;
         let (guard, mut waiters) = (hold(fixture.manager()).await, Vec::new());
@@ -86,15 +94,15 @@ async fn processes_acquire_in_arrival_order() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn hand_off_keeps_arrival_order_while_other_process_waits() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
+async fn hand_off_keeps_arrival_order_while_other_process_waits(backend: Backend) {
+    let fixture = Fixture::of(backend).await;
     let (one, two) = (manager(&fixture, true).await, manager(&fixture, true).await);
     let guard = hold(fixture.manager()).await;
     let mut waiters = start_waiters(&fixture, (0..10).map(|_| request(&one))).await;
     waiters.push_back(start_waiter(request(&two)));
-    until_queued(server, 2).await;
+    until_processes_wait(&fixture, 2).await;
     waiters.extend((0..10).map(|_| start_waiter(request(&one))));
     guard.release().await.unwrap();
     let order = assert_all_acquire(TIMEOUT, waiters.into()).await.entries();
@@ -104,9 +112,10 @@ async fn hand_off_keeps_arrival_order_while_other_process_waits() {
     assert_ne!(order[0], 10, "the later process acquired first");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn hand_offs_in_busy_process_do_not_starve_other_process() {
-    let server = RedisServer::start();
+async fn hand_offs_in_busy_process_do_not_starve_other_process(backend: Backend) {
+    let server = backend.start();
     let mut busy = Contender::start(&server.url(), true).await;
     let mut single = Contender::start(&server.url(), true).await;
     // The bodies take 1 ms. With empty ones, the busy process would finish dozens of holds before the

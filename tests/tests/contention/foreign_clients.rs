@@ -34,10 +34,10 @@ async fn waiters_acquire_after_foreign_lock_without_ttl_is_deleted() {
 async fn foreign_client_cannot_acquire_during_hand_offs() {
     const MANY: usize = 40;
     let server = Arc::new(RedisServer::start());
-    let locks = connect(&server).await;
+    let locks = connect(&*server).await;
     let guard = hold(&locks).await;
     let waiters: Vec<_> = (0..MANY).map(|_| start_waiter(polling_request(&locks))).collect();
-    until_queued(&server, 1).await;
+    until_queued(&*server, 1).await;
     let shared: Arc<Resource> = Arc::default();
     let foreign = shared.foreign_client(&server, "lock:job");
     guard.release().await.unwrap();

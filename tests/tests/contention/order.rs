@@ -1,6 +1,6 @@
 //! First come, first served inside a process.
 
-use lock_tests::{Fixture, TIMEOUT, spawn, within};
+use lock_tests::{Backend, Fixture, TIMEOUT, on_each_server, spawn, within};
 
 use crate::support::{
     assert_acquire_in_order, each_hand_off_setting, hold, manager, request, soon, start_waiter, start_waiters,
@@ -23,9 +23,10 @@ async fn waiters_acquire_in_arrival_order() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn released_lock_is_reserved_for_shared_or_multi_key_waiter() {
-    let fixture = Fixture::redis().await;
+async fn released_lock_is_reserved_for_shared_or_multi_key_waiter(backend: Backend) {
+    let fixture = Fixture::of(backend).await;
     let (one, two) = (fixture.manager(), fixture.another_manager());
     for waits in [one.lock("job").shared(), one.lock_all(["job", "other"])] {
         for _ in 0..10 {
@@ -77,9 +78,10 @@ async fn reacquiring_holder_queues_behind_waiters() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn try_acquire_does_not_overtake_waiter() {
-    let fixture = Fixture::redis().await;
+async fn try_acquire_does_not_overtake_waiter(backend: Backend) {
+    let fixture = Fixture::of(backend).await;
     for hand_off in [true, false] {
         let locks = manager(&fixture, hand_off).await;
         let guard = hold(&locks).await;

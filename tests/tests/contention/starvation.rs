@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_tests::{
-    Fixture, Proxy, RedisServer, Replication, TIMEOUT, Topology, each_backend, eventually, poll_until,
-    until_waited_for, within,
+    Backend, Fixture, Proxy, RedisServer, Replication, TIMEOUT, Topology, each_backend, eventually, on_each_server,
+    poll_until, until_waited_for, within,
 };
 use tokio::time::sleep;
 
@@ -164,10 +164,12 @@ async fn later_reader_does_not_inherit_position_of_cancelled_reader() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn try_acquire_cannot_slip_between_release_and_waiter() {
-    let server = RedisServer::start();
-    let proxy = Proxy::with_rtt(server.port(), ms(10));
+async fn try_acquire_cannot_slip_between_release_and_waiter(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    proxy.set_rtt(ms(10));
     let far = LockManager::connect(&proxy.url()).await.unwrap();
     let near = LockManager::connect(&server.url()).await.unwrap();
     for _ in 0..5 {
@@ -236,10 +238,12 @@ async fn try_acquire_fails_while_lock_is_reserved_for_pollers() {
     assert!(locks.lock("job").try_acquire().await.unwrap().is_none());
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn hold_at_least_callers_do_not_starve_distant_waiter() {
-    let server = RedisServer::start();
-    let proxy = Proxy::with_rtt(server.port(), ms(40));
+async fn hold_at_least_callers_do_not_starve_distant_waiter(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    proxy.set_rtt(ms(40));
     let far = LockManager::connect(&proxy.url()).await.unwrap();
     let near = LockManager::connect(&server.url()).await.unwrap();
     let ends = &AtomicUsize::new(0);
@@ -270,14 +274,16 @@ async fn writer_joins_wait_queue_within_two_requests() {
 }
 
 /// The value of a shared lock names its first reader, also after that reader has left.
+#[on_each_server]
 #[tokio::test]
-async fn conflict_does_not_name_reader_that_has_released() {
-    let fixture = Fixture::redis().await;
+async fn conflict_does_not_name_reader_that_has_released(backend: Backend) {
+    let server = backend.start();
+    let fixture = Fixture::on(&*server).await;
     let gone = fixture.builder().owner("gone").connect().await.unwrap();
     let first = request(&gone).shared().acquire().await.unwrap();
     let _second = request(fixture.manager()).shared().acquire().await.unwrap();
     first.release().await.unwrap();
-    let proxy = Proxy::to(fixture.server().unwrap());
+    let proxy = Proxy::to(&*server);
     let writers = fixture.builder().url(proxy.url()).connect().await.unwrap();
     proxy.set_rtt(ms(80));
     let _patient = start_waiter(request(&writers));

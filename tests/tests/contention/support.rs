@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LockRequest};
-use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, eventually, spawn, within};
+use lock_tests::{Fixture, SOON, Server, TIMEOUT, each_backend, eventually, spawn, within};
 use tokio::task::JoinHandle;
 
 /// A ttl or a wait that outlasts every test.
@@ -31,7 +31,7 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     within(SOON, what, future).await
 }
 
-pub(crate) async fn connect(server: &RedisServer) -> LockManager {
+pub(crate) async fn connect(server: &dyn Server) -> LockManager {
     LockManager::connect(server.url()).await.unwrap()
 }
 
@@ -113,24 +113,29 @@ pub(crate) async fn acquire_and_release(waiter: Waiter) {
 }
 
 /// Waits until the server's wait queue has this many processes.
-pub(crate) async fn until_queued(server: &RedisServer, processes: usize) {
-    let is_queued = async || server.queue_length("job") == processes;
+pub(crate) async fn until_queued(server: &dyn Server, processes: usize) {
+    let is_queued = async || server.waiters("lock:job") == processes;
     eventually(&format!("{processes} processes are queued"), TIMEOUT, is_queued).await;
 }
 
-/// Calls [`until_queued`] on Redis, and returns at once on other backends.
+/// Like [`until_queued`], on any backend. The lock must be held.
 pub(crate) async fn until_processes_wait(fixture: &Fixture, processes: usize) {
-    if let Some(server) = fixture.server() {
-        until_queued(server, processes).await;
-    }
+    let holder = async || {
+        fixture
+            .manager()
+            .inspect("job")
+            .await
+            .unwrap()
+            .expect("the lock is held")
+    };
+    let is_queued = async || holder().await.waiting().len() == processes;
+    eventually(&format!("{processes} processes are queued"), TIMEOUT, is_queued).await;
 }
 
-/// On Redis, waits until the fencing counter is the only key.
+/// Waits until no lock is held, and nobody waits.
 pub(crate) async fn until_cleaned_up(fixture: &Fixture) {
-    if let Some(server) = fixture.server() {
-        let is_clean = async || server.keys().iter().all(|key| key == "lock:distributed-lock:fences");
-        eventually("no key is left", SOON + DEAD_WAITER_DELAY, is_clean).await;
-    }
+    let is_clean = async || fixture.locks_in_use().await.is_empty();
+    eventually("nothing is left", SOON + DEAD_WAITER_DELAY, is_clean).await;
 }
 
 /// Records who enters it. Panics if two holders overlap or a fencing token does not increase.

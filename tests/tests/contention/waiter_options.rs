@@ -49,14 +49,13 @@ async fn each_waiter_gets_lease_with_its_own_ttl() {
                 let missing = (ttl - drift(ttl)).saturating_sub(left + released.elapsed());
                 assert!(missing < ttl / 10, "{id}: the lease lacks {missing:?} of {ttl:?}");
             }
-            if let Some(server) = fixture.server() {
-                let on_server = server.ttl("lock:job").expect("a held lock has a ttl");
-                assert!(on_server <= ttl, "{id}: {on_server:?} exceeds {ttl:?}");
-                let left = guard.lease().remaining();
-                let on_server = on_server.max(server.ttl("lock:job").unwrap());
-                // A renewal may come between the two reads of the server's ttl, so use the larger one.
-                assert!(left <= on_server + ms(100), "{id}: {left:?} exceeds {on_server:?}");
-            }
+            let on_server = async || locks.inspect("job").await.unwrap().unwrap().remaining();
+            let first = on_server().await;
+            assert!(first <= ttl, "{id}: {first:?} exceeds {ttl:?}");
+            let (left, read) = (guard.lease().remaining(), Instant::now());
+            // A renewal may come between the two reads of the server's ttl, so use the larger one.
+            let on_server = first.max(on_server().await + read.elapsed());
+            assert!(left <= on_server + ms(100), "{id}: {left:?} exceeds {on_server:?}");
             tokio::time::sleep(ms(15)).await;
             released = Instant::now();
             guard.release().await.unwrap();

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{LockGuard, LockManager, LockRequest, LostReason};
-use lock_tests::{Fixture, RedisServer, SOON, TIMEOUT, each_backend, eventually, spawn, within};
+use lock_tests::{Backend, Fixture, SOON, Server, TIMEOUT, each_backend, eventually, on_each_server, spawn, within};
 
 use crate::support::{
-    DEAD_WAITER_DELAY, Waiter, assert_all_acquire, connect, hold, manager, ms, polling_request, soon, start_waiter,
-    until_queued,
+    DEAD_WAITER_DELAY, LONG, Waiter, assert_all_acquire, connect, hold, manager, ms, polling_request, soon,
+    start_waiter, until_queued,
 };
 
 /// Returns a request that renews every 100 ms to notice a loss soon. It polls, because deleting a key
@@ -50,39 +50,49 @@ async fn assert_takeover(guard: LockGuard, waiters: Vec<Waiter>, holder_releases
     assert!(assert_all_acquire(ms(10_000), waiters).await.first_fence() > fence);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_holder_loses_lease() {
-    let overwrite = ["SET", "lock:job", "foreign", "PX", "500"];
-    for command in [&["FLUSHALL"][..], &["DEL", "lock:job"], &overwrite] {
+async fn waiters_acquire_after_holder_loses_lease(backend: Backend) {
+    type Fault = fn(&dyn Server);
+    let faults: [(&str, Fault); 3] = [
+        ("no data", |server| server.clear()),
+        ("no lock", |server| server.delete_lock("lock:job")),
+        ("another holder", |server| {
+            server.add_foreign_holder("lock:job", ms(500))
+        }),
+    ];
+    let server = backend.start();
+    for (name, fault) in faults {
         for (hand_off, holder_releases) in [(true, true), (true, false), (false, true), (false, false)] {
-            println!("{command:?}, hand-off: {hand_off}, the holder releases: {holder_releases}");
-            let server = RedisServer::start();
+            println!("{name}, hand-off: {hand_off}, the holder releases: {holder_releases}");
             let (guard, waiters) = holder_and_waiters(&server.url(), hand_off).await;
-            server.cli(command);
+            fault(&*server);
             assert_takeover(guard, waiters, holder_releases).await;
         }
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_forced_release() {
+async fn waiters_acquire_after_forced_release(backend: Backend) {
     for hand_off in [true, false] {
-        let server = RedisServer::start();
+        let server = backend.start();
         let (guard, waiters) = holder_and_waiters(&server.url(), hand_off).await;
-        assert!(connect(&server).await.force_release("job").await.unwrap());
+        assert!(connect(&*server).await.force_release("job").await.unwrap());
         assert_takeover(guard, waiters, hand_off).await;
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_server_restarts_empty() {
+async fn waiters_acquire_after_server_restarts_empty(backend: Backend) {
     for hand_off in [true, false] {
-        let mut server = RedisServer::start();
+        let mut server = backend.start();
         let (guard, waiters) = holder_and_waiters(&server.url(), hand_off).await;
         // A waiter's first lease is short, and could expire during the restart.
         let has_full_ttl = async || guard.lease().remaining() > ms(10_000);
         eventually("the first renewal", TIMEOUT, has_full_ttl).await;
-        server.restart();
+        server.restart_empty();
         assert_takeover(guard, waiters, true).await;
     }
 }
@@ -105,33 +115,33 @@ async fn body_with_lost_lease_does_not_block_local_waiters() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_keep_waiting_after_foreign_client_overwrites_lock() {
-    let server = RedisServer::start();
+async fn waiters_keep_waiting_after_foreign_client_overwrites_lock(backend: Backend) {
+    let server = backend.start();
     let (guard, waiters) = holder_and_waiters(&server.url(), true).await;
-    server.cli(&["SET", "lock:job", "foreign", "PX", "600000"]);
+    server.add_foreign_holder("lock:job", LONG);
     assert_eq!(soon("the loss", guard.lease().lost()).await, LostReason::Taken);
     assert!(guard.release().await.unwrap_err().is_lost());
     let mut any = futures_util::future::select_all(waiters);
     let early = tokio::time::timeout(ms(1500), &mut any).await;
     assert!(early.is_err(), "a lost lease was handed off");
-    assert_eq!(server.get("lock:job").as_deref(), Some("foreign"));
-    server.cli(&["DEL", "lock:job"]);
+    assert_eq!(server.holder("lock:job").as_deref(), Some("foreign"));
+    server.delete_lock("lock:job");
     assert_all_acquire(SOON + DEAD_WAITER_DELAY, any.into_inner()).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_wait_queue_is_deleted() {
-    let server = RedisServer::start();
-    let managers = [connect(&server).await, connect(&server).await];
-    let guard = hold(&connect(&server).await).await;
+async fn waiters_acquire_after_wait_queue_is_deleted(backend: Backend) {
+    let server = backend.start();
+    let managers = [connect(&*server).await, connect(&*server).await];
+    let guard = hold(&connect(&*server).await).await;
     let waiters = (0..10)
         .map(|id| start_waiter(alert_request(&managers[id / 5])))
         .collect();
-    until_queued(&server, 2).await;
-    for key in server.keys().iter().filter(|key| *key != "lock:job") {
-        server.cli(&["DEL", key]);
-    }
+    until_queued(&*server, 2).await;
+    server.delete_waiters();
     guard.release().await.unwrap();
     assert_all_acquire(SOON + DEAD_WAITER_DELAY, waiters).await;
 }

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use lock_runtime::{LockGuard, LockManager};
 use lock_tests::{
-    Fixture, Proxy, RedisServer, SOON, TIMEOUT, each_backend, eventually, spawn, until_waited_for, within,
+    Backend, Fixture, Proxy, RedisServer, SOON, Server, TIMEOUT, each_backend, eventually, on_each_server, spawn,
+    until_waited_for, within,
 };
 
 use crate::contender::Contender;
@@ -17,13 +18,13 @@ use crate::support::{
 const RECHECK: Duration = Duration::from_secs(3);
 
 /// Returns a holder that is connected directly, and five waiters behind a proxy.
-async fn holder_and_waiters(server: &RedisServer) -> (Proxy, LockGuard, Vec<Waiter>) {
+async fn holder_and_waiters(server: &dyn Server) -> (Proxy, LockGuard, Vec<Waiter>) {
     let proxy = Proxy::to(server);
     let locks = LockManager::connect(&proxy.url()).await.unwrap();
     let guard = hold(&connect(server).await).await;
     let waiters = (0..5).map(|_| start_waiter(polling_request(&locks))).collect();
     until_queued(server, 1).await;
-    let is_subscribed = async || subscribers(server).lines().count() == 1;
+    let is_subscribed = async || server.subscriptions() == 1;
     eventually("the waiters have subscribed", TIMEOUT, is_subscribed).await;
     (proxy, guard, waiters)
 }
@@ -40,43 +41,38 @@ async fn release_and_lose_message(proxy: &Proxy, guard: LockGuard) {
     proxy.thaw();
 }
 
-fn subscribers(server: &RedisServer) -> String {
-    server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"])
-}
-
-fn kill_subscribers(server: &RedisServer) -> String {
-    server.cli(&["CLIENT", "KILL", "TYPE", "pubsub"])
-}
-
+#[on_each_server]
 #[tokio::test]
-async fn waiters_poll_after_subscription_is_killed() {
+async fn waiters_poll_after_subscription_is_killed(backend: Backend) {
     for can_resubscribe in [true, false] {
-        let server = RedisServer::start();
-        let (proxy, guard, waiters) = holder_and_waiters(&server).await;
+        let server = backend.start();
+        let (proxy, guard, waiters) = holder_and_waiters(&*server).await;
         proxy.refuse(!can_resubscribe);
-        assert_eq!(kill_subscribers(&server), "1", "one subscription for all");
+        assert_eq!(server.cut_subscriptions(), 1, "one subscription for all");
         guard.release().await.unwrap();
         assert_all_acquire(RECHECK, waiters).await;
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_subscription_is_killed_repeatedly() {
-    let server = RedisServer::start();
-    let (_proxy, guard, waiters) = holder_and_waiters(&server).await;
+async fn waiters_acquire_after_subscription_is_killed_repeatedly(backend: Backend) {
+    let server = backend.start();
+    let (_proxy, guard, waiters) = holder_and_waiters(&*server).await;
     let start = Instant::now();
     while start.elapsed() < ms(300) {
-        kill_subscribers(&server);
+        server.cut_subscriptions();
         tokio::time::sleep(ms(10)).await;
     }
     guard.release().await.unwrap();
     assert_all_acquire(RECHECK, waiters).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_frozen_network_resumes() {
-    let server = RedisServer::start();
-    let (proxy, guard, waiters) = holder_and_waiters(&server).await;
+async fn waiters_acquire_after_frozen_network_resumes(backend: Backend) {
+    let server = backend.start();
+    let (proxy, guard, waiters) = holder_and_waiters(&*server).await;
     proxy.freeze();
     guard.release().await.unwrap();
     tokio::time::sleep(ms(300)).await;
@@ -84,32 +80,38 @@ async fn waiters_acquire_after_frozen_network_resumes() {
     assert_all_acquire(RECHECK, waiters).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_all_replies_are_lost() {
-    let server = RedisServer::start();
-    let (proxy, guard, waiters) = holder_and_waiters(&server).await;
+async fn waiters_acquire_after_all_replies_are_lost(backend: Backend) {
+    let server = backend.start();
+    let (proxy, guard, waiters) = holder_and_waiters(&*server).await;
     proxy.swallow_replies(true);
     release_and_lose_message(&proxy, guard).await;
     proxy.cut();
     assert_all_acquire(RECHECK, waiters).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_acquires_by_polling_when_grant_message_is_lost() {
-    let server = RedisServer::start();
-    let (proxy, guard, waiters) = holder_and_waiters(&server).await;
+async fn waiter_acquires_by_polling_when_grant_message_is_lost(backend: Backend) {
+    let server = backend.start();
+    let (proxy, guard, waiters) = holder_and_waiters(&*server).await;
     let connections = proxy.connections();
-    proxy.swallow_what_contains("lock:distributed-lock:granted:");
+    proxy.swallow_what_contains(match backend {
+        Backend::Redis => "lock:distributed-lock:granted:",
+        Backend::Postgres => "distributed_lock\0",
+    });
     release_and_lose_message(&proxy, guard).await;
     assert_all_acquire(RECHECK, waiters).await;
     assert_eq!(proxy.connections(), connections, "the manager reconnected");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiters_acquire_after_release_during_reconnect() {
+async fn waiters_acquire_after_release_during_reconnect(backend: Backend) {
     for _ in 0..3 {
-        let server = RedisServer::start();
-        let (proxy, guard, waiters) = holder_and_waiters(&server).await;
+        let server = backend.start();
+        let (proxy, guard, waiters) = holder_and_waiters(&*server).await;
         proxy.cut();
         guard.release().await.unwrap();
         assert_all_acquire(RECHECK, waiters).await;
@@ -128,7 +130,7 @@ async fn manager_uses_one_subscription_for_all_keys_and_waiters() {
     let all_wait = async || (0..KEYS).all(|number| server.queue_length(&key(number)) == 1);
     eventually("each key has a waiter", TIMEOUT, all_wait).await;
     eventually("one connection listens on one channel", SOON, async || {
-        let subscribers = subscribers(&server);
+        let subscribers = server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]);
         subscribers.lines().count() == 1 && subscribers.contains(" sub=1 ")
     })
     .await;
@@ -138,19 +140,20 @@ async fn manager_uses_one_subscription_for_all_keys_and_waiters() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_wakes_promptly_when_dead_holders_lease_expires() {
-    let server = RedisServer::start();
-    let locks = connect(&server).await;
+async fn waiter_wakes_promptly_when_dead_holders_lease_expires(backend: Backend) {
+    let server = backend.start();
+    let locks = connect(&*server).await;
     let mut late = Vec::new();
     for _ in 0..3 {
         let mut holder = Contender::start(&server.url(), true).await;
         holder.send("keep job 1000 seldom");
         holder.until_acquired().await;
         let waiter = start_waiter(request(&locks));
-        until_queued(&server, 1).await;
+        until_queued(&*server, 1).await;
         holder.kill();
-        let left = server.ttl("lock:job").unwrap();
+        let left = server.remaining("lock:job").unwrap();
         let free = Instant::now() + left;
         let guard = within(left + SOON, "the waiter", waiter).await.unwrap();
         late.push(Instant::now().saturating_duration_since(free));
@@ -160,20 +163,21 @@ async fn waiter_wakes_promptly_when_dead_holders_lease_expires() {
     assert!(late.iter().min().unwrap() < &ms(250), "{late:?}");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_wakes_when_lease_of_next_holder_expires() {
-    let server = RedisServer::start();
-    let locks = connect(&server).await;
-    let guard = hold(&connect(&server).await).await;
+async fn waiter_wakes_when_lease_of_next_holder_expires(backend: Backend) {
+    let server = backend.start();
+    let locks = connect(&*server).await;
+    let guard = hold(&connect(&*server).await).await;
     let mut holder = Contender::start(&server.url(), true).await;
     holder.send("keep job 1500 seldom");
-    until_queued(&server, 1).await;
+    until_queued(&*server, 1).await;
     let waiter = start_waiter(request(&locks));
-    until_queued(&server, 2).await;
+    until_queued(&*server, 2).await;
     guard.release().await.unwrap();
     holder.until_acquired().await;
     holder.kill();
-    let left = server.ttl("lock:job").unwrap();
+    let left = server.remaining("lock:job").unwrap();
     drop(within(left + SOON, "the waiter", waiter).await.unwrap());
 }
 
@@ -203,10 +207,11 @@ async fn waiter_wakes_even_if_redis_expires_keys_lazily() {
     guard.release().await.unwrap();
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_does_not_acquire_while_holder_keeps_renewing() {
-    let server = RedisServer::start();
-    let (holder, locks) = (connect(&server).await, connect(&server).await);
+async fn waiter_does_not_acquire_while_holder_keeps_renewing(backend: Backend) {
+    let server = backend.start();
+    let (holder, locks) = (connect(&*server).await, connect(&*server).await);
     let ttl = Duration::from_secs(1);
     let guard = holder.lock("job").ttl(ttl).acquire().await.unwrap();
     let mut waiter = start_waiter(request(&locks));
@@ -218,9 +223,10 @@ async fn waiter_does_not_acquire_while_holder_keeps_renewing() {
     guard.release().await.unwrap();
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn release_wakes_waiter_in_namespace_with_space() {
-    let server = RedisServer::start();
+async fn release_wakes_waiter_in_namespace_with_space(backend: Backend) {
+    let server = backend.start();
     let builder = LockManager::builder().url(server.url()).namespace("my shop:");
     let (holder, locks) = (
         builder.clone().connect().await.unwrap(),

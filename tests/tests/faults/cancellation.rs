@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock, shield};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, LONG, current_lease, free_soon, ms, soon, threaded_runtime};
-use lock_tests::server::until_gone;
 use lock_tests::{
-    DropPoint, Fixture, RedisServer, SOON, TIMEOUT, Topology, drop_at, drop_at_each_await, each_backend, each_topology,
-    eventually, eventually_blocking, spawn,
+    Backend, DropPoint, Fixture, Proxy, SOON, TIMEOUT, drop_at, drop_at_each_await, each_backend, each_topology,
+    eventually, eventually_blocking, on_each_server, spawn,
 };
 
 use crate::support::CountOnDrop;
@@ -286,28 +285,25 @@ async fn cancelled_calls_leave_nothing_behind_in_memory() {
     each_call_at_each_await(Fixture::memory().await).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn cancelled_calls_leave_nothing_behind_on_redis() {
-    each_call_at_each_await(Fixture::remote(Topology::Redis, RTT).await).await;
+async fn cancelled_calls_leave_nothing_behind(backend: Backend) {
+    each_call_at_each_await(Fixture::remote(backend.topology(), RTT).await).await;
 }
 
-#[tokio::test]
-async fn cancelled_calls_leave_nothing_behind_on_postgres() {
-    each_call_at_each_await(Fixture::remote(Topology::Postgres, RTT).await).await;
-}
-
+#[on_each_server]
 #[test]
-fn runtime_dropped_during_acquire_frees_lock() {
-    let server = RedisServer::start();
-    let proxy = lock_tests::Proxy::to(&server);
+fn runtime_dropped_during_acquire_frees_lock(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let runtime = threaded_runtime();
     let manager = runtime.block_on(LockManager::connect(&proxy.url())).unwrap();
     proxy.delay(ms(100));
     let here = manager.clone();
     runtime.spawn(async move { here.lock("job").ttl(LONG).run(std::future::pending::<()>()).await });
-    eventually_blocking("the lock is taken", TIMEOUT, || server.exists("lock:job"));
+    eventually_blocking("the lock is taken", TIMEOUT, || server.is_held("lock:job"));
     drop(runtime);
-    until_gone(&server, "lock:job", SOON);
+    eventually_blocking("the lock is free", SOON, || !server.is_held("lock:job"));
     drop(manager);
 }
 

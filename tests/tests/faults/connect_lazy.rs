@@ -5,9 +5,9 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::LONG;
 use lock_tests::server::unused_port;
-use lock_tests::{Proxy, RedisServer, RedlockGroup, spawn, within};
+use lock_tests::{Backend, Proxy, RedisServer, RedlockGroup, on_each_server, spawn, within};
 
-use crate::support::{CALL_TIMEOUT, read_only, works};
+use crate::support::{CALL_TIMEOUT, works};
 
 async fn refused(manager: &LockManager) -> LockError {
     let error = within(CALL_TIMEOUT, "the call", manager.lock("job").try_acquire())
@@ -62,9 +62,10 @@ fn connect_lazy_rejects_invalid_url_or_option() {
     assert!(builder.connect_lazy().unwrap_err().to_string().contains("`{shop}:`"));
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn calls_succeed_once_server_starts() {
-    let mut server = RedisServer::start();
+async fn calls_succeed_once_server_starts(backend: Backend) {
+    let mut server = backend.start();
     server.kill();
     let manager = LockManager::connect_lazy(server.url()).unwrap();
     refused(&manager).await;
@@ -76,11 +77,12 @@ async fn calls_succeed_once_server_starts() {
     works(&manager).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn calls_fail_until_replica_is_promoted() {
-    let server = RedisServer::start();
-    read_only(&server);
-    assert_unavailable_until(&server.url(), || drop(server.cli(&["REPLICAOF", "NO", "ONE"]))).await;
+async fn calls_fail_until_replica_is_promoted(backend: Backend) {
+    let server = backend.start();
+    server.set_read_only(true);
+    assert_unavailable_until(&server.url(), || server.set_read_only(false)).await;
 }
 
 #[tokio::test]

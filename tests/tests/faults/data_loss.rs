@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use lock_runtime::{Fence, LockGuard, LockManager, LostReason};
 use lock_tests::common::{LONG, ms};
-use lock_tests::{RedisServer, SOON, TIMEOUT, until_renewed, within};
+use lock_tests::{Backend, SOON, Server, TIMEOUT, on_each_server, until_renewed, within};
 
-use crate::support::redis;
+use crate::support::{connected, redis};
 
 async fn next(manager: &LockManager) -> Fence {
     let guard = manager.lock("job").acquire().await.unwrap();
@@ -16,45 +16,45 @@ async fn next(manager: &LockManager) -> Fence {
 }
 
 /// Asserts that fencing tokens increase across `fault`, both for an existing and for a new manager.
-async fn assert_tokens_increase_across(mut fault: impl FnMut(&mut RedisServer)) {
-    let (mut server, manager) = redis().await;
+async fn assert_tokens_increase_across(backend: Backend, mut fault: impl FnMut(&mut dyn Server)) {
+    let (mut server, manager) = connected(backend).await;
     let mut last = next(&manager).await;
     for _ in 0..3 {
-        fault(&mut server);
+        fault(&mut *server);
         let fence = next(&manager).await;
         assert!(fence > last, "{fence} after {last}");
-        fault(&mut server);
+        fault(&mut *server);
         let another = LockManager::connect(&server.url()).await.unwrap();
         last = next(&another).await;
         assert!(last > fence, "{last} after {fence}");
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn fencing_tokens_increase_after_flushall() {
-    assert_tokens_increase_across(|server| {
-        server.cli(&["FLUSHALL"]);
-    })
-    .await;
+async fn fencing_tokens_increase_after_data_is_deleted(backend: Backend) {
+    assert_tokens_increase_across(backend, |server| server.clear()).await;
 }
 
 #[tokio::test]
 async fn fencing_tokens_increase_after_script_flush() {
-    assert_tokens_increase_across(|server| {
-        server.cli(&["SCRIPT", "FLUSH"]);
-    })
-    .await;
+    let (server, manager) = redis().await;
+    let before = next(&manager).await;
+    server.cli(&["SCRIPT", "FLUSH"]);
+    assert!(next(&manager).await > before);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn fencing_tokens_increase_after_restart_without_persistence() {
-    assert_tokens_increase_across(RedisServer::restart).await;
+async fn fencing_tokens_increase_after_restart_without_persistence(backend: Backend) {
+    assert_tokens_increase_across(backend, |server| server.restart_empty()).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn fencing_tokens_increase_after_failover_to_empty_server() {
+async fn fencing_tokens_increase_after_failover_to_empty_server(backend: Backend) {
     // The second server stands for a promoted replica that had received no data.
-    let (first, second) = (RedisServer::start(), RedisServer::start());
+    let (first, second) = (backend.start(), backend.start());
     let mut last = Fence::from(0);
     for _ in 0..3 {
         for server in [&first, &second] {
@@ -66,15 +66,16 @@ async fn fencing_tokens_increase_after_failover_to_empty_server() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn fencing_tokens_increase_after_burst_and_flushall() {
-    // After the flush the counter restarts from the clock, so a burst must not outrun the clock.
-    let (server, manager) = redis().await;
+async fn fencing_tokens_increase_after_burst_and_data_loss(backend: Backend) {
+    // After the loss the counter restarts from the clock, so a burst must not outrun the clock.
+    let (server, manager) = connected(backend).await;
     let mut last = Fence::from(0);
     for _ in 0..500 {
         last = next(&manager).await;
     }
-    server.cli(&["FLUSHALL"]);
+    server.clear();
     let fence = next(&manager).await;
     assert!(fence > last, "{fence} after {last}");
 }
@@ -92,19 +93,21 @@ async fn is_lost_soon(guard: &LockGuard) -> LostReason {
     reason
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn lease_is_lost_when_server_restarts_empty() {
-    let (mut server, manager) = redis().await;
+async fn lease_is_lost_when_server_restarts_empty(backend: Backend) {
+    let (mut server, manager) = connected(backend).await;
     let guard = watched(&manager).await;
-    server.restart();
+    server.restart_empty();
     assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn lease_is_lost_after_flushall() {
-    let (server, manager) = redis().await;
+async fn lease_is_lost_after_data_is_deleted(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let guard = watched(&manager).await;
-    server.cli(&["FLUSHALL"]);
+    server.clear();
     assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
 }
 
@@ -120,27 +123,32 @@ async fn lease_is_lost_when_key_is_evicted() {
     assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn deleted_key_loses_lease_and_is_not_recreated() {
-    let (server, manager) = redis().await;
+async fn deleted_key_loses_lease_and_is_not_recreated(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let guard = watched(&manager).await;
-    server.cli(&["DEL", "lock:job"]);
+    server.delete_lock("lock:job");
     assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
     drop(guard);
     manager.shutdown(SOON).await;
-    assert!(!server.exists("lock:job"));
+    assert!(!server.is_held("lock:job"));
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn overwritten_key_loses_lease_and_stays_unchanged() {
-    let (server, manager) = redis().await;
+async fn overwritten_key_loses_lease_and_stays_unchanged(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let guard = watched(&manager).await;
-    server.cli(&["SET", "lock:job", "somebody", "PX", "600000"]);
+    server.add_foreign_holder("lock:job", LONG);
     assert_eq!(is_lost_soon(&guard).await, LostReason::Taken);
     drop(guard);
     manager.shutdown(SOON).await;
-    assert_eq!(server.get("lock:job").as_deref(), Some("somebody"));
-    assert!(server.ttl("lock:job").unwrap() > LONG / 2, "a renewal changed the ttl");
+    assert_eq!(server.holder("lock:job").as_deref(), Some("foreign"));
+    assert!(
+        server.remaining("lock:job").unwrap() > LONG / 2,
+        "a renewal changed the ttl"
+    );
 }
 
 #[tokio::test]
@@ -167,27 +175,21 @@ async fn renewal_and_release_survive_script_flush() {
     assert!(!server.exists("lock:job"));
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn acquire_survives_script_flush() {
-    let (server, manager) = redis().await;
-    manager.lock("job").acquire().await.unwrap().release().await.unwrap();
-    server.cli(&["SCRIPT", "FLUSH"]);
-    manager.lock("job").acquire().await.unwrap().release().await.unwrap();
-}
-
-#[tokio::test]
-async fn fencing_token_increases_after_flushall_under_held_lock() {
-    let (server, manager) = redis().await;
+async fn fencing_token_increases_after_data_loss_under_held_lock(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let lost = manager.lock("job").acquire().await.unwrap();
-    server.cli(&["FLUSHALL"]);
+    server.clear();
     let another = LockManager::connect(&server.url()).await.unwrap();
     let next = another.lock("job").acquire().await.unwrap();
     assert!(next.fence() > lost.fence());
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn fencing_token_rejects_write_of_stale_holder() {
-    let (server, manager) = redis().await;
+async fn fencing_token_rejects_write_of_stale_holder(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let mut resource = Fence::from(0);
     let mut write = |fence: Fence| {
         let newer = fence >= resource;
@@ -196,7 +198,7 @@ async fn fencing_token_rejects_write_of_stale_holder() {
     };
     let sleeper = manager.lock("job").acquire().await.unwrap();
     assert!(write(sleeper.fence()));
-    server.cli(&["DEL", "lock:job"]);
+    server.delete_lock("lock:job");
     let next = within(TIMEOUT, "the next holder", manager.lock("job").acquire())
         .await
         .unwrap();

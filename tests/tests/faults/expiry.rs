@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, LostReason, current, distributed_lock};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, ms, soon};
-use lock_tests::{RedisServer, SOON, TIMEOUT, each_backend, spawn, until_waited_for, within};
+use lock_tests::{
+    Backend, Proxy, SOON, Server, TIMEOUT, each_backend, on_each_server, spawn, until_waited_for, within,
+};
 use tokio::task::JoinHandle;
 
-use crate::support::{CountOnDrop, redis};
+use crate::support::{CountOnDrop, connected};
 
 /// The ttl of the annotated functions in this file.
 const TTL: Duration = Duration::from_secs(2);
@@ -24,7 +26,7 @@ enum End {
 }
 
 /// Pauses the server, and then runs for twice the ttl.
-async fn longer_than_the_ttl(server: &RedisServer) {
+async fn longer_than_the_ttl(server: &dyn Server) {
     server.pause();
     let start = Instant::now();
     while start.elapsed() < TTL * 2 {
@@ -33,21 +35,21 @@ async fn longer_than_the_ttl(server: &RedisServer) {
 }
 
 #[distributed_lock(key = "job", ttl = "2s", manager = locks)]
-async fn aborted(locks: &LockManager, server: &RedisServer, drops: &AtomicUsize) -> Result<End, LockError> {
+async fn aborted(locks: &LockManager, server: &dyn Server, drops: &AtomicUsize) -> Result<End, LockError> {
     let _dropped = CountOnDrop(drops);
     longer_than_the_ttl(server).await;
     Ok(End::Finished)
 }
 
 #[distributed_lock(key = "job", ttl = "2s", manager = locks, on_lost = "continue")]
-async fn continued(locks: &LockManager, server: &RedisServer) -> Result<(End, bool), LockError> {
+async fn continued(locks: &LockManager, server: &dyn Server) -> Result<(End, bool), LockError> {
     longer_than_the_ttl(server).await;
     let held = current().expect("inside a body").is_held();
     Ok((End::Finished, held))
 }
 
 #[distributed_lock(key = "job", ttl = "2s", manager = locks, compensate = undo(drops, &reason))]
-async fn compensated(locks: &LockManager, server: &RedisServer, drops: &AtomicUsize) -> Result<End, LockError> {
+async fn compensated(locks: &LockManager, server: &dyn Server, drops: &AtomicUsize) -> Result<End, LockError> {
     let _dropped = CountOnDrop(drops);
     longer_than_the_ttl(server).await;
     Ok(End::Finished)
@@ -60,37 +62,41 @@ async fn undo(drops: &AtomicUsize, reason: &LostReason) -> Result<End, LockError
     Ok(End::Compensated(*reason))
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn annotated_body_is_cancelled_while_server_hangs() {
-    let (server, manager) = redis().await;
+async fn annotated_body_is_cancelled_while_server_hangs(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let drops = AtomicUsize::new(0);
-    let call = aborted(&manager, &server, &drops);
+    let call = aborted(&manager, &*server, &drops);
     let error = within(TTL + SOON, "the call", call).await.unwrap_err();
     assert_eq!(error.lost_reason(), Some(LostReason::Expired));
     assert_eq!(drops.load(Ordering::SeqCst), 1);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn compensation_runs_while_server_hangs() {
-    let (server, manager) = redis().await;
+async fn compensation_runs_while_server_hangs(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let drops = AtomicUsize::new(0);
-    let call = compensated(&manager, &server, &drops);
+    let call = compensated(&manager, &*server, &drops);
     let end = within(TTL + SOON, "the call", call).await.unwrap();
     assert_eq!(end, End::Compensated(LostReason::Expired));
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn on_lost_continue_lets_body_finish_while_server_hangs() {
-    let (server, manager) = redis().await;
-    let call = continued(&manager, &server);
+async fn on_lost_continue_lets_body_finish_while_server_hangs(backend: Backend) {
+    let (server, manager) = connected(backend).await;
+    let call = continued(&manager, &*server);
     let (end, held) = within(TTL * 2 + SOON, "the call", call).await.unwrap();
     assert_eq!(end, End::Finished);
     assert!(!held, "its ttl is over");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn busy_body_is_not_polled_after_ttl_while_server_hangs() {
-    let (server, manager) = redis().await;
+async fn busy_body_is_not_polled_after_ttl_while_server_hangs(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let last_poll = Mutex::new(Instant::now());
     let acquired = Mutex::new(Instant::now());
     let run = manager.lock("job").ttl(TTL).run(async {
@@ -135,11 +141,11 @@ async fn expired_permit_does_not_affect_other_permits() {
 
 /// Acquires the lock and injects `fault`. Asserts that the lease expires no earlier than half of
 /// its ttl, and is not held after the full ttl.
-async fn assert_expires_on_time(fault: impl FnOnce(&mut RedisServer)) {
-    let (mut server, manager) = redis().await;
+async fn assert_expires_on_time(backend: Backend, fault: impl FnOnce(&mut dyn Server)) {
+    let (mut server, manager) = connected(backend).await;
     let guard = manager.lock("job").ttl(SLOW_TTL).acquire().await.unwrap();
     let acquired = Instant::now();
-    fault(&mut server);
+    fault(&mut *server);
     let lease = guard.lease().clone();
     let check = spawn(async move {
         tokio::time::sleep_until((acquired + SLOW_TTL).into()).await;
@@ -161,19 +167,22 @@ impl Drop for RecordDropTime<'_> {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn lease_expires_on_time_when_server_hangs() {
-    assert_expires_on_time(|server| server.pause()).await;
+async fn lease_expires_on_time_when_server_hangs(backend: Backend) {
+    assert_expires_on_time(backend, |server| server.pause()).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn lease_expires_on_time_when_server_is_killed() {
-    assert_expires_on_time(RedisServer::kill).await;
+async fn lease_expires_on_time_when_server_is_killed(backend: Backend) {
+    assert_expires_on_time(backend, |server| server.kill()).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn body_is_dropped_on_time_when_server_hangs() {
-    let (server, manager) = redis().await;
+async fn body_is_dropped_on_time_when_server_hangs(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let (acquired, dropped) = (Mutex::new(None), Mutex::new(None));
     let run = manager.lock("job").ttl(SLOW_TTL).run(async {
         let _body = RecordDropTime(&dropped);
@@ -191,9 +200,10 @@ async fn body_is_dropped_on_time_when_server_hangs() {
     );
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn release_after_expiry_does_not_affect_next_holder() {
-    let (server, manager) = redis().await;
+async fn release_after_expiry_does_not_affect_next_holder(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let guard = manager.lock("job").ttl(Duration::from_secs(2)).acquire().await.unwrap();
     server.pause();
     guard.lease().lost().await;
@@ -205,15 +215,16 @@ async fn release_after_expiry_does_not_affect_next_holder() {
     let first = guard.fence();
     let error = guard.release().await.unwrap_err();
     assert!(error.is_lost(), "{error:?}");
-    assert!(server.exists("lock:job"));
+    assert!(server.is_held("lock:job"));
     next.lease().ensure_held().unwrap();
     assert!(next.fence() > first);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn unrenewed_lease_sends_no_requests() {
-    let server = RedisServer::start();
-    let proxy = lock_tests::Proxy::to(&server);
+async fn unrenewed_lease_sends_no_requests(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
     let request = manager.lock("job").ttl(Duration::from_secs(2)).never_renew();
     let guard = request.acquire().await.unwrap();
@@ -239,10 +250,11 @@ async fn waiter_is_woken_by_expiry_and_not_earlier() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_is_woken_by_expiry_of_foreign_lock() {
-    let ((server, locks), before) = (redis().await, Instant::now());
-    server.cli(&["SET", "lock:job", "foreign", "NX", "PX", "2000"]);
+async fn waiter_is_woken_by_expiry_of_foreign_lock(backend: Backend) {
+    let ((server, locks), before) = (connected(backend).await, Instant::now());
+    server.add_foreign_holder("lock:job", ms(2_000));
     let waiter = rarely_polling(locks.lock("job"));
     let _next = soon("the waiter is woken", waiter).await.unwrap().unwrap();
     assert!(before.elapsed() >= ms(2_000), "after {:?}", before.elapsed());

@@ -6,10 +6,10 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::{LONG, ms};
-use lock_tests::{ClusterGroup, Fixture, Proxy, SOON, TIMEOUT, Topology, eventually, within};
+use lock_tests::{Backend, ClusterGroup, Fixture, Proxy, SOON, TIMEOUT, Topology, eventually, on_each_server, within};
 use tokio::time::sleep;
 
-use crate::support::{CALL_TIMEOUT, behind_proxy, read_only, redis};
+use crate::support::{CALL_TIMEOUT, behind_proxy, connected};
 
 async fn try_lock(locks: &LockManager, key: &str) -> Result<(), LockError> {
     let guard = locks.lock(key).try_acquire().await?;
@@ -96,25 +96,27 @@ async fn outage_probes_stay_bounded_with_thousand_callers() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn calls_fail_fast_until_server_accepts_writes() {
-    let (server, locks) = redis().await;
-    read_only(&server);
+async fn calls_fail_fast_until_server_accepts_writes(backend: Backend) {
+    let (server, locks) = connected(backend).await;
+    server.set_read_only(true);
     until_failing_fast(&locks, "cache").await;
     for _ in 0..20 {
         assert!(fails_fast(&locks));
         sleep(ms(50)).await;
     }
-    server.cli(&["REPLICAOF", "NO", "ONE"]);
+    server.set_read_only(false);
     eventually("calls work again", CALL_TIMEOUT, async || {
         try_lock(&locks, "cache").await.is_ok()
     })
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn idle_manager_stops_probing_and_sends_next_call() {
-    let (_server, proxy, locks) = behind_proxy().await;
+async fn idle_manager_stops_probing_and_sends_next_call(backend: Backend) {
+    let (_server, proxy, locks) = behind_proxy(backend).await;
     refuse(&proxy, true);
     until_failing_fast(&locks, "cache").await;
     eventually("no more connections", TIMEOUT, async || {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
 use lock_tests::common::{LONG, ms};
-use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, spawn};
+use lock_tests::{Backend, Proxy, SOON, TIMEOUT, eventually, on_each_server, spawn};
 
 /// How long the network flaps.
 const FLAPPING: Duration = Duration::from_secs(4);
@@ -32,9 +32,9 @@ async fn holds(manager: LockManager, number: usize, end: Arc<AtomicBool>, inside
 }
 
 /// Calls `flap` repeatedly while four tasks connect through the proxy and four connect directly.
-async fn assert_exclusion(flap: impl Fn(&Proxy, u32)) -> Proxy {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+async fn assert_exclusion(backend: Backend, flap: impl Fn(&Proxy, u32)) -> Proxy {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let near = LockManager::connect(&server.url()).await.unwrap();
     let far = LockManager::connect(&proxy.url()).await.unwrap();
     let end = Arc::new(AtomicBool::new(false));
@@ -65,15 +65,16 @@ async fn assert_exclusion(flap: impl Fn(&Proxy, u32)) -> Proxy {
     // The ttl is ten minutes, so a leaked lock would have blocked all tasks.
     assert!(held.iter().sum::<u32>() > 10, "{held:?}");
     eventually("all are free", TIMEOUT, async || {
-        server.cli(&["KEYS", "lock:job:*"]).is_empty()
+        (0..KEYS).all(|key| !server.is_held(&format!("lock:job:{key}")))
     })
     .await;
     proxy
 }
 
+#[on_each_server]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exclusion_holds_while_connections_are_cut() {
-    let proxy = assert_exclusion(|proxy, round| {
+async fn exclusion_holds_while_connections_are_cut(backend: Backend) {
+    let proxy = assert_exclusion(backend, |proxy, round| {
         if round % 5 == 0 {
             proxy.cut();
         }
@@ -82,21 +83,28 @@ async fn exclusion_holds_while_connections_are_cut() {
     assert!(proxy.connections() > 10, "{} connections", proxy.connections());
 }
 
+#[on_each_server]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exclusion_holds_while_replies_are_lost() {
-    let proxy = assert_exclusion(|proxy, _| proxy.lose_reply_to("lock:job")).await;
+async fn exclusion_holds_while_replies_are_lost(backend: Backend) {
+    let proxy = assert_exclusion(backend, |proxy, _| proxy.lose_reply_to("lock:job")).await;
     assert!(proxy.lost_replies() > 10, "{} lost replies", proxy.lost_replies());
 }
 
+#[on_each_server]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exclusion_holds_while_network_stalls_briefly() {
-    assert_exclusion(|proxy, round| if round % 20 < 10 { proxy.freeze() } else { proxy.thaw() }).await;
+async fn exclusion_holds_while_network_stalls_briefly(backend: Backend) {
+    assert_exclusion(
+        backend,
+        |proxy, round| if round % 20 < 10 { proxy.freeze() } else { proxy.thaw() },
+    )
+    .await;
 }
 
+#[on_each_server]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exclusion_holds_while_network_stalls_longer_than_wait() {
+async fn exclusion_holds_while_network_stalls_longer_than_wait(backend: Backend) {
     // Calls time out during the stall. Their requests arrive later, on several connections at once.
-    assert_exclusion(|proxy, round| match round {
+    assert_exclusion(backend, |proxy, round| match round {
         10 => proxy.freeze(),
         170 => proxy.thaw(),
         _ => {}

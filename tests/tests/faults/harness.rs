@@ -5,10 +5,11 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use lock_tests::common::ms;
+use lock_tests::common::{LONG, ms};
 use lock_tests::process::Owned;
 use lock_tests::{
-    DropPoint, Proxy, RedisServer, TIMEOUT, at_rate, drop_at, drop_at_each_await, eventually_blocking, process,
+    Backend, DropPoint, Proxy, RedisServer, TIMEOUT, at_rate, drop_at, drop_at_each_await, eventually_blocking,
+    on_each_server, process,
 };
 
 /// Connects a plain Redis client through the proxy, with a read timeout of 2 s.
@@ -19,14 +20,20 @@ fn client(proxy: &Proxy) -> redis::Connection {
     connection
 }
 
-#[test]
-fn restarted_server_is_empty_and_keeps_port() {
-    let mut server = RedisServer::start();
-    let port = server.port();
-    server.cli(&["SET", "a", "b"]);
-    server.restart();
-    assert_eq!(server.get("a"), None);
-    assert_eq!(server.port(), port);
+#[on_each_server]
+#[tokio::test]
+async fn server_shows_its_locks_until_it_restarts_empty(backend: Backend) {
+    let (mut server, locks) = crate::support::connected(backend).await;
+    server.add_foreign_holder("lock:job", LONG);
+    let waiter = lock_tests::spawn(locks.lock("job").wait(LONG).acquire());
+    crate::support::until_subscribed(&*server, "job").await;
+    assert_eq!(server.holder("lock:job").as_deref(), Some("foreign"));
+    assert!((LONG / 2..=LONG).contains(&server.remaining("lock:job").unwrap()));
+    assert!(server.locks_in_use().contains(&"lock:job".to_owned()));
+    waiter.abort();
+    locks.shutdown(TIMEOUT).await;
+    server.restart_empty();
+    assert_eq!(server.locks_in_use(), [""; 0]);
 }
 
 #[test]
@@ -44,13 +51,11 @@ fn dropped_server_stops_and_removes_its_folder() {
     assert!(!socket.parent().unwrap().exists());
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn child_process_dies_with_parent() {
     // The shell stands in for the test process: killing it must also kill its child.
-    let Some(setpriv) = process::find_program("setpriv") else {
-        println!("skipped: setpriv (util-linux) is not installed");
-        return;
-    };
+    let setpriv = process::find_program("setpriv").expect("util-linux is installed");
     let mut shell = process::command("sh");
     let script = format!("{} --pdeathsig KILL -- sleep 600 & echo $!; wait", setpriv.display());
     shell.args(["-c", &script]).stdout(std::process::Stdio::piped());

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager};
 use lock_tests::common::{LONG, ms};
-use lock_tests::{Fixture, Proxy, RedisServer, SOON, TIMEOUT, Topology, eventually, spawn, until_renewed, within};
+use lock_tests::{
+    Backend, Fixture, Proxy, SOON, Server, TIMEOUT, Topology, eventually, on_each_server, spawn, until_renewed, within,
+};
 
 use crate::support::{CALL_TIMEOUT, behind_proxy};
 
 /// Holds back the first acquire until its retry has succeeded and `end` has ended that lease. Asserts
 /// that the late acquire leaves no lock.
-async fn deliver_first_acquire_after(end: impl AsyncFnOnce(&RedisServer, LockGuard)) {
-    let (server, proxy, manager) = behind_proxy().await;
+async fn deliver_first_acquire_after(backend: Backend, end: impl AsyncFnOnce(&dyn Server, LockGuard)) {
+    let (server, proxy, manager) = behind_proxy(backend).await;
     proxy.hold_back();
     let request = manager.lock("job").ttl(Duration::from_secs(30));
     let acquire = request.renew_every(ms(200)).acquire();
@@ -21,44 +23,48 @@ async fn deliver_first_acquire_after(end: impl AsyncFnOnce(&RedisServer, LockGua
         proxy.requests_with("lock:job") >= 2,
         "the first attempt was not held back"
     );
-    end(&server, guard).await;
-    eventually("the lock is free", SOON, async || !server.exists("lock:job")).await;
-    let before = server.last_fence_id();
+    end(&*server, guard).await;
+    eventually("the lock is free", SOON, async || !server.is_held("lock:job")).await;
+    let before = server.fence_counter();
     proxy.let_through();
     eventually("the late request is applied", TIMEOUT, async || {
-        server.last_fence_id() != before
+        server.fence_counter() != before
     })
     .await;
     eventually("the late lock is released", CALL_TIMEOUT, async || {
-        !server.exists("lock:job")
+        !server.is_held("lock:job")
     })
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn acquire_arriving_after_release_leaves_no_lock() {
-    deliver_first_acquire_after(async |_, guard| guard.release().await.unwrap()).await;
+async fn acquire_arriving_after_release_leaves_no_lock(backend: Backend) {
+    deliver_first_acquire_after(backend, async |_, guard| guard.release().await.unwrap()).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn acquire_arriving_after_guard_drop_leaves_no_lock() {
-    deliver_first_acquire_after(async |_, guard| drop(guard)).await;
+async fn acquire_arriving_after_guard_drop_leaves_no_lock(backend: Backend) {
+    deliver_first_acquire_after(backend, async |_, guard| drop(guard)).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn acquire_arriving_after_lost_lease_leaves_no_lock() {
-    deliver_first_acquire_after(async |server, guard| {
-        server.cli(&["DEL", "lock:job"]);
+async fn acquire_arriving_after_lost_lease_leaves_no_lock(backend: Backend) {
+    deliver_first_acquire_after(backend, async |server, guard| {
+        server.delete_lock("lock:job");
         within(TIMEOUT, "the loss", guard.lease().lost()).await;
         drop(guard);
     })
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn acquire_arriving_after_cancellation_leaves_no_lock() {
-    let (server, proxy, manager) = behind_proxy().await;
-    let (connections, before) = (proxy.connections(), server.last_fence_id());
+async fn acquire_arriving_after_cancellation_leaves_no_lock(backend: Backend) {
+    let (server, proxy, manager) = behind_proxy(backend).await;
+    let (connections, before) = (proxy.connections(), server.fence_counter());
     proxy.hold_back();
     let acquire = manager.lock("job").ttl(LONG).acquire();
     tokio::select! {
@@ -72,11 +78,11 @@ async fn acquire_arriving_after_cancellation_leaves_no_lock() {
     .await;
     proxy.let_through();
     eventually("the late request is applied", TIMEOUT, async || {
-        server.last_fence_id() != before
+        server.fence_counter() != before
     })
     .await;
     eventually("the late lock is released", CALL_TIMEOUT, async || {
-        !server.exists("lock:job")
+        !server.is_held("lock:job")
     })
     .await;
 }
@@ -105,11 +111,11 @@ async fn late_renewal_does_not_shorten_newer_renewal() {
 
 /// Shuts the manager down while its acquire waits for a paused server. Returns the server and the
 /// result of the acquire.
-async fn shut_down_during_acquire() -> (RedisServer, Result<(), LockError>) {
+async fn shut_down_during_acquire(backend: Backend) -> (Box<dyn Server>, Result<(), LockError>) {
     /// Longer than a shutdown without grace waits for bodies, but shorter than it waits for releases.
     const SLOW: Duration = ms(700);
-    let (server, proxy, manager) = behind_proxy().await;
-    let before = server.last_fence_id();
+    let (server, proxy, manager) = behind_proxy(backend).await;
+    let before = server.fence_counter();
     server.pause();
     let acquire = manager.lock("job").ttl(LONG).acquire();
     let acquiring = spawn(async move { acquire.await.map(drop) });
@@ -125,24 +131,26 @@ async fn shut_down_during_acquire() -> (RedisServer, Result<(), LockError>) {
     }
     let acquired = within(CALL_TIMEOUT, "the acquire", acquiring).await.unwrap();
     eventually("the request is applied", TIMEOUT, async || {
-        server.last_fence_id() != before
+        server.fence_counter() != before
     })
     .await;
     (server, acquired)
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn shutdown_during_acquire_returns_shut_down_and_leaves_no_lock() {
-    let (server, acquired) = shut_down_during_acquire().await;
+async fn shutdown_during_acquire_returns_shut_down_and_leaves_no_lock(backend: Backend) {
+    let (server, acquired) = shut_down_during_acquire(backend).await;
     let error = acquired.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     assert!(matches!(error, LockError::ShutDown { .. }), "{error:?}");
-    assert!(!server.exists("lock:job"), "the lock was leaked");
+    assert!(!server.is_held("lock:job"), "the lock was leaked");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn acquire_arriving_during_shutdown_leaves_no_lock() {
-    let (server, proxy, manager) = behind_proxy().await;
+async fn acquire_arriving_during_shutdown_leaves_no_lock(backend: Backend) {
+    let (server, proxy, manager) = behind_proxy(backend).await;
     proxy.hold_back();
     let guard = within(TIMEOUT, "the second attempt", manager.lock("job").ttl(LONG).acquire())
         .await
@@ -154,29 +162,29 @@ async fn acquire_arriving_during_shutdown_leaves_no_lock() {
         proxy.requests_with("lock:job") >= 5
     })
     .await;
-    let before = server.last_fence_id();
+    let before = server.fence_counter();
     let mut shutdown = pin!(manager.shutdown(Duration::ZERO));
     let early = tokio::time::timeout(ms(500), shutdown.as_mut()).await;
     proxy.let_through();
     eventually("the late request is applied", TIMEOUT, async || {
-        server.last_fence_id() != before
+        server.fence_counter() != before
     })
     .await;
     assert!(early.is_err(), "the shutdown did not wait for the late request");
     within(CALL_TIMEOUT, "the shutdown", shutdown).await;
-    assert!(!server.exists("lock:job"));
+    assert!(!server.is_held("lock:job"));
 }
 
 #[tokio::test]
 async fn resent_force_release_does_not_affect_next_holder() {
-    let (server, proxy, operator) = behind_proxy().await;
+    let (server, proxy, operator) = behind_proxy(Backend::Redis).await;
     let direct = LockManager::connect(server.url()).await.unwrap();
     let first = direct.lock("job").ttl(LONG).acquire().await.unwrap();
     // Loads the scripts of `force_release` into the server.
     let _another = direct.lock("another").ttl(LONG).acquire().await.unwrap();
     assert!(operator.force_release("another").await.unwrap());
     // Only the release request has the lock's value. Drop its reply, and hold back its retry.
-    let release = server.cli(&["GET", "lock:job"]);
+    let release = server.holder("lock:job").unwrap();
     proxy.lose_reply_and_freeze(&release);
     let forced = spawn(async move { operator.force_release("job").await });
     let next = direct.lock("job").ttl(LONG).wait(TIMEOUT);

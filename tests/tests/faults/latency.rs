@@ -7,36 +7,39 @@ use std::time::{Duration, Instant};
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::{LONG, drift, ms, soon};
 use lock_tests::{
-    Fixture, Proxy, RedisServer, TIMEOUT, Topology, each_backend, each_topology, eventually, spawn, until_renewed,
-    until_waited_for, within,
+    Backend, Fixture, Proxy, Server, TIMEOUT, Topology, each_backend, each_topology, eventually, on_each_server, spawn,
+    until_renewed, until_waited_for, within,
 };
 
 const TTL: Duration = Duration::from_secs(60);
 
-async fn with_latency() -> (RedisServer, Proxy, LockManager) {
-    let server = RedisServer::start();
-    let proxy = Proxy::with_rtt(server.port(), ms(50));
+async fn with_latency(backend: Backend) -> (Box<dyn Server>, Proxy, LockManager) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    proxy.set_rtt(ms(50));
     let manager = LockManager::connect(proxy.url()).await.unwrap();
     let guard = manager.lock("warm-up").acquire().await.unwrap();
     guard.release().await.unwrap();
     (server, proxy, manager)
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn acquire_and_release_take_one_round_trip_each() {
-    let (_server, proxy, manager) = with_latency().await;
+async fn acquire_and_release_take_one_round_trip_each(backend: Backend) {
+    let (_server, proxy, manager) = with_latency(backend).await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     assert_eq!(proxy.requests_with("lock:job"), 1);
     guard.release().await.unwrap();
     assert_eq!(proxy.requests_with("lock:job"), 2, "an acquire and a release");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn uncontended_run_sends_only_two_requests() {
-    let (server, proxy, manager) = with_latency().await;
+async fn uncontended_run_sends_only_two_requests(backend: Backend) {
+    let (server, proxy, manager) = with_latency(backend).await;
     let before = proxy.requests_with("");
     manager.lock("job").ttl(LONG).run(async {}).await.unwrap();
-    eventually("the release has arrived", TIMEOUT, async || !server.exists("lock:job")).await;
+    eventually("the release has arrived", TIMEOUT, async || !server.is_held("lock:job")).await;
     assert_eq!(proxy.requests_with("") - before, 2);
 }
 
@@ -89,11 +92,12 @@ async fn extend_resets_ttl_locally_and_on_server() {
     tokio::join!(each_backend(&test), each_topology(ms(40), &test));
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn reply_delay_does_not_extend_lease() {
+async fn reply_delay_does_not_extend_lease(backend: Backend) {
     const DELAY: Duration = ms(300);
-    let fixture = Fixture::redis().await;
-    let proxy = Proxy::to(fixture.server().unwrap());
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let locks = LockManager::connect(&proxy.url()).await.unwrap();
     locks.lock("warm").run(async {}).await.unwrap();
     proxy.delay(DELAY);

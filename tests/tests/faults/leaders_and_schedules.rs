@@ -6,17 +6,20 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, current};
 use lock_tests::common::{Count, Gate, ms};
-use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, each_backend, eventually, spawn, within};
+use lock_tests::{
+    Backend, Fixture, Proxy, RedisServer, TIMEOUT, Topology, each_backend, eventually, on_each_server, spawn, within,
+};
 use tokio::sync::mpsc::unbounded_channel;
 
-use crate::support::{behind_proxy, redis};
+use crate::support::{behind_proxy, connected, redis};
 
 /// A period whose current tick lasts from 2009 to 2049.
 const DECADES: Duration = Duration::from_secs(40 * 365 * 24 * 60 * 60);
 
+#[on_each_server]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_resumes_after_each_outage() {
-    let mut server = RedisServer::start();
+async fn leader_resumes_after_each_outage(backend: Backend) {
+    let mut server = backend.start();
     server.kill();
     let locks = LockManager::builder().url(server.url()).connect_lazy().unwrap();
     let (began, mut leases) = unbounded_channel();
@@ -84,9 +87,10 @@ async fn partitioned_leader_steps_down_before_next_one_leads() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn tick_success_is_recorded_after_outage_without_rerun() {
-    let (server, proxy, locks) = behind_proxy().await;
+async fn tick_success_is_recorded_after_outage_without_rerun(backend: Backend) {
+    let (server, proxy, locks) = behind_proxy(backend).await;
     let mut runs = 0;
     let job = locks.lock("sweep").every(Duration::from_secs(1_000_000_000), |_| {
         runs += 1;
@@ -97,9 +101,8 @@ async fn tick_success_is_recorded_after_outage_without_rerun() {
     let (ended, ()) = tokio::join!(job, async {
         eventually("retries", TIMEOUT, async || proxy.refused() > 3).await;
         proxy.refuse(false);
-        let is_recorded = || server.keys().iter().any(|key| key.contains(":success:"));
         eventually("the record", TIMEOUT, async || {
-            is_recorded() && !server.exists("lock:sweep")
+            server.has_succeeded("lock:sweep") && !server.is_held("lock:sweep")
         })
         .await;
         locks.shutdown(TIMEOUT).await;
@@ -134,9 +137,10 @@ async fn success_with_future_timestamp_blocks_ticks_and_warns() {
     second.abort();
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn outage_logs_few_warnings_for_many_periodic_jobs() {
-    let ((mut server, locks), traces) = (redis().await, lock_tests::traces::Traces::of_process());
+async fn outage_logs_few_warnings_for_many_periodic_jobs(backend: Backend) {
+    let ((mut server, locks), traces) = (connected(backend).await, lock_tests::traces::Traces::of_process());
     let mut guards = Vec::new();
     for number in 0..200 {
         let request = || locks.lock(format!("crowd:{number}")).ttl(Duration::from_secs(2));
@@ -155,7 +159,7 @@ async fn outage_logs_few_warnings_for_many_periodic_jobs() {
 
 #[tokio::test]
 async fn attempt_recorded_during_shutdown_still_runs() {
-    let (_server, proxy, locks) = behind_proxy().await;
+    let (_server, proxy, locks) = behind_proxy(Backend::Redis).await;
     // Freeze at the request that writes the attempt count. The two before it only read the count.
     proxy.freeze_after_the(3, ":attempt:");
     let mut runs = 0;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, current_lease, held, ms, threaded_runtime};
-use lock_tests::{Fixture, RedisServer, each_backend, eventually};
+use lock_tests::{Backend, Fixture, each_backend, eventually, on_each_server};
 use tokio::runtime::Runtime;
 
 /// The ttl is short, because the test must block for longer than it.
@@ -14,8 +14,8 @@ const BLOCKED: Duration = ms(4000);
 
 /// Blocks all workers of `runtime` for longer than the ttl. The key must exist throughout, and the
 /// lease must still be held.
-fn assert_lease_survives_blocked_workers(runtime: &Runtime, workers: usize) {
-    let server = RedisServer::start();
+fn assert_lease_survives_blocked_workers(backend: Backend, runtime: &Runtime, workers: usize) {
+    let server = backend.start();
     let guard = runtime.block_on(async {
         let manager = LockManager::connect(&server.url()).await.unwrap();
         manager.lock("job").ttl(TTL).acquire().await.unwrap()
@@ -25,7 +25,7 @@ fn assert_lease_survives_blocked_workers(runtime: &Runtime, workers: usize) {
         .map(|_| runtime.spawn(async { thread::sleep(BLOCKED) }))
         .collect();
     while start.elapsed() < BLOCKED {
-        assert!(server.exists("lock:job"), "gone after {:?}", start.elapsed());
+        assert!(server.is_held("lock:job"), "gone after {:?}", start.elapsed());
         thread::sleep(ms(20));
     }
     for task in blocked {
@@ -34,9 +34,10 @@ fn assert_lease_survives_blocked_workers(runtime: &Runtime, workers: usize) {
     guard.lease().ensure_held().unwrap();
 }
 
+#[on_each_server]
 #[test]
-fn lease_survives_all_workers_blocked_beyond_ttl() {
-    assert_lease_survives_blocked_workers(&threaded_runtime(), 2);
+fn lease_survives_all_workers_blocked_beyond_ttl(backend: Backend) {
+    assert_lease_survives_blocked_workers(backend, &threaded_runtime(), 2);
 }
 
 #[tokio::test]

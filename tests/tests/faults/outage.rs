@@ -7,9 +7,9 @@ use std::time::Duration;
 use lock_runtime::LockManager;
 use lock_tests::common::ms;
 use lock_tests::traces::Traces;
-use lock_tests::{RedisServer, TIMEOUT, eventually, spawn};
+use lock_tests::{Backend, TIMEOUT, eventually, on_each_server, spawn};
 
-use crate::support::{Policy, redis};
+use crate::support::{Policy, connected};
 
 /// Returns all warnings of this process as strings, including those of other tests.
 fn warnings() -> Vec<String> {
@@ -25,13 +25,12 @@ fn about(leases: usize) -> Vec<String> {
     warnings
 }
 
+#[on_each_server]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn outage_logs_few_warnings_for_many_leases() {
+async fn outage_logs_few_warnings_for_many_leases(backend: Backend) {
     const LEASES: usize = 300;
     Traces::of_process();
-    let mut server = RedisServer::start_with(|config| {
-        config.set("appendonly", "yes").set("appendfsync", "always");
-    });
+    let mut server = backend.start_durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let held = (0..LEASES).map(|number| {
         let lock = locks.lock(format!("flooded:{number}")).ttl(Duration::from_secs(120));
@@ -62,9 +61,10 @@ async fn outage_logs_few_warnings_for_many_leases() {
     );
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn skip_policy_waits_for_server_restart() {
-    let (mut server, manager) = redis().await;
+async fn skip_policy_waits_for_server_restart(backend: Backend) {
+    let (mut server, manager) = connected(backend).await;
     server.kill();
     let runs = Arc::new(AtomicUsize::new(0));
     let mut job = spawn({
@@ -78,10 +78,11 @@ async fn skip_policy_waits_for_server_restart() {
     assert_eq!(runs.load(Ordering::SeqCst), 1);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn wait_forever_survives_outage_and_logs_it() {
+async fn wait_forever_survives_outage_and_logs_it(backend: Backend) {
     Traces::of_process();
-    let (mut server, manager) = redis().await;
+    let (mut server, manager) = connected(backend).await;
     server.kill();
     let waiting = spawn(manager.lock("for ever").wait_forever().acquire());
     let is_ours = |text: &String| text.contains("for ever") && text.contains("acquires=1 ");
@@ -95,10 +96,11 @@ async fn wait_forever_survives_outage_and_logs_it() {
     guard.release().await.unwrap();
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn failed_renewal_logs_warning() {
+async fn failed_renewal_logs_warning(backend: Backend) {
     Traces::of_process();
-    let (server, locks) = redis().await;
+    let (server, locks) = connected(backend).await;
     let request = locks.lock("traced renewal").ttl(ms(3_000)).renew_every(ms(200));
     let _guard = request.acquire().await.unwrap();
     server.pause();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::common::{LONG, ms};
-use lock_tests::{Fixture, Proxy, TIMEOUT, Topology, eventually, within};
+use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, Topology, eventually, on_each_server, within};
 
 const RTT: Duration = ms(40);
 /// Shorter than the 4 s for which a request is otherwise retried.
@@ -49,9 +49,10 @@ async fn all_waiters_give_up_soon_after_outage_begins() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn outage_timeout_ends_waiter_but_not_standby() {
-    let fixture = Fixture::remote(Topology::Redis, RTT).await;
+async fn outage_timeout_ends_waiter_but_not_standby(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), RTT).await;
     let held = fixture.manager().lock("a").ttl(LONG).acquire().await.unwrap();
     let locks = impatient(&fixture, ms(200)).await;
     let until_waiting = async |count| {
@@ -70,9 +71,10 @@ async fn outage_timeout_ends_waiter_but_not_standby() {
     within(TIMEOUT, "the standby leads", standby).await.unwrap().unwrap();
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn result_is_stored_in_background_after_call_gives_up() {
-    let fixture = Fixture::remote(Topology::Redis, RTT).await;
+async fn result_is_stored_in_background_after_call_gives_up(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), RTT).await;
     let locks = impatient(&fixture, ms(200)).await;
     let body = async {
         fixture.proxies().iter().for_each(refuse);
@@ -89,9 +91,10 @@ async fn result_is_stored_in_background_after_call_gives_up() {
     assert_eq!(repeat.await.unwrap(), Ok(1));
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn extend_reports_outage_and_lease_stays_valid() {
-    let fixture = Fixture::remote(Topology::Redis, RTT).await;
+async fn extend_reports_outage_and_lease_stays_valid(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), RTT).await;
     let locks = impatient(&fixture, Duration::ZERO).await;
     let guard = locks.lock("a").ttl(LONG).never_renew().acquire().await.unwrap();
     fixture.proxies().iter().for_each(Proxy::freeze);

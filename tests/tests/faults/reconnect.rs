@@ -4,19 +4,22 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager};
 use lock_tests::common::{LONG, ms, soon};
-use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, spawn, until_renewed, within};
+use lock_tests::{
+    Backend, Proxy, RedisServer, SOON, TIMEOUT, eventually, on_each_server, spawn, until_renewed, within,
+};
 
-use crate::support::{CALL_TIMEOUT, redis, until_subscribed};
+use crate::support::{CALL_TIMEOUT, connected, redis, until_subscribed};
 
 async fn works_at_once(manager: &LockManager) {
     let guard = within(SOON, "acquire", manager.lock("job").try_acquire()).await;
     guard.unwrap().expect("the lock is free").release().await.unwrap();
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn first_call_after_dropped_connection_succeeds() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+async fn first_call_after_dropped_connection_succeeds(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
     for _ in 0..10 {
         works_at_once(&manager).await;
@@ -25,19 +28,22 @@ async fn first_call_after_dropped_connection_succeeds() {
     assert!(proxy.connections() >= 10, "{} connections", proxy.connections());
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn first_call_after_client_kill_succeeds() {
-    let (server, manager) = redis().await;
+async fn first_call_after_killed_sessions_succeeds(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     for _ in 0..10 {
         works_at_once(&manager).await;
-        assert_ne!(server.cli(&["CLIENT", "KILL", "USER", "default"]), "0");
+        assert_ne!(server.cut_sessions(), 0);
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn first_call_after_restart_succeeds() {
-    let (mut server, manager) = redis().await;
-    works_at_once(&manager).await;
+async fn first_call_after_restart_succeeds(backend: Backend) {
+    let (mut server, manager) = connected(backend).await;
+    // Another key, because a crash of PostgreSQL may undo a release.
+    manager.lock("before").run(async {}).await.unwrap();
     server.restart();
     works_at_once(&manager).await;
 }
@@ -51,10 +57,11 @@ async fn first_call_after_restart_succeeds_on_unix_socket() {
     works_at_once(&manager).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn concurrent_calls_after_dropped_connection_succeed() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+async fn concurrent_calls_after_dropped_connection_succeed(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
     proxy.cut();
     let mut calls = tokio::task::JoinSet::new();
@@ -67,9 +74,10 @@ async fn concurrent_calls_after_dropped_connection_succeed() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn calls_recover_after_server_was_down() {
-    let (mut server, manager) = redis().await;
+async fn calls_recover_after_server_was_down(backend: Backend) {
+    let (mut server, manager) = connected(backend).await;
     server.kill();
     within(CALL_TIMEOUT, "acquire", manager.lock("job").try_acquire())
         .await
@@ -81,9 +89,10 @@ async fn calls_recover_after_server_was_down() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn calls_recover_after_hung_server_resumes() {
-    let (server, manager) = redis().await;
+async fn calls_recover_after_hung_server_resumes(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     server.pause();
     within(CALL_TIMEOUT, "acquire", manager.lock("job").try_acquire())
         .await
@@ -95,10 +104,11 @@ async fn calls_recover_after_hung_server_resumes() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn silent_connection_is_replaced() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+async fn silent_connection_is_replaced(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
     works_at_once(&manager).await;
     // The proxy swallows replies, so the manager must give up on its connection.
@@ -114,22 +124,24 @@ async fn silent_connection_is_replaced() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn lease_survives_dropped_connection() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+async fn lease_survives_dropped_connection(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
     let request = manager.lock("job").ttl(Duration::from_secs(10)).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     proxy.cut();
     until_renewed(guard.lease()).await;
     guard.release().await.unwrap();
-    assert!(!server.exists("lock:job"));
+    assert!(!server.is_held("lock:job"));
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn lease_survives_server_hang_shorter_than_ttl() {
-    let (server, manager) = redis().await;
+async fn lease_survives_server_hang_shorter_than_ttl(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let request = manager.lock("job").ttl(Duration::from_secs(20)).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     server.pause();
@@ -144,14 +156,15 @@ async fn lease_survives_server_hang_shorter_than_ttl() {
     until_renewed(guard.lease()).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_acquires_lock_after_killed_subscription() {
-    let (server, manager) = redis().await;
+async fn waiter_acquires_lock_after_killed_subscription(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let another = LockManager::connect(&server.url()).await.unwrap();
     let waiting = spawn(async move { another.lock("job").ttl(LONG).wait(LONG).acquire().await });
-    until_subscribed(&server, "job").await;
-    assert_eq!(server.cli(&["CLIENT", "KILL", "TYPE", "pubsub"]), "1");
+    until_subscribed(&*server, "job").await;
+    assert_eq!(server.cut_subscriptions(), 1);
     guard.release().await.unwrap();
     drop(within(SOON, "the waiter", waiting).await.unwrap().unwrap());
 }
@@ -177,14 +190,15 @@ async fn release_wakes_waiter_after_command_connection_is_killed() {
     drop(within(CALL_TIMEOUT, "the waiter", waiting).await.unwrap().unwrap());
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_notices_release_missed_while_disconnected() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+async fn waiter_notices_release_missed_while_disconnected(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let direct = LockManager::connect(server.url()).await.unwrap();
     let guard = direct.lock("job").ttl(LONG).acquire().await.unwrap();
     let waiting = spawn_waiter(LockManager::connect(proxy.url()).await.unwrap());
-    until_subscribed(&server, "job").await;
+    until_subscribed(&*server, "job").await;
     proxy.refuse(true);
     proxy.cut();
     guard.release().await.unwrap();
@@ -193,20 +207,22 @@ async fn waiter_notices_release_missed_while_disconnected() {
     drop(within(CALL_TIMEOUT * 2, "the waiter", waiting).await.unwrap().unwrap());
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiter_acquires_lock_after_server_restarts_empty() {
-    let mut server = RedisServer::start();
+async fn waiter_acquires_lock_after_server_restarts_empty(backend: Backend) {
+    let mut server = backend.start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    server.cli(&["SET", "lock:job", "somebody-else", "PX", "60000"]);
+    server.add_foreign_holder("lock:job", LONG);
     let waiter = spawn(locks.lock("job").wait(LONG).run(async {}));
-    until_subscribed(&server, "job").await;
-    server.restart();
+    until_subscribed(&*server, "job").await;
+    server.restart_empty();
     soon("the waiter gets the lock", waiter).await.unwrap().unwrap();
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn try_acquire_survives_server_restart() {
-    let (mut server, manager) = redis().await;
+async fn try_acquire_survives_server_restart(backend: Backend) {
+    let (mut server, manager) = connected(backend).await;
     server.kill();
     let call = spawn(manager.lock("job").try_acquire());
     server.restart();

@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, LostReason};
 use lock_tests::common::{LONG, ms};
-use lock_tests::{Proxy, RedisServer, SOON, TIMEOUT, eventually, eventually_blocking, spawn, until_renewed, within};
+use lock_tests::{
+    Backend, Proxy, RedisServer, SOON, Server as _, TIMEOUT, eventually, eventually_blocking, on_each_server, spawn,
+    until_renewed, within,
+};
 
 use crate::support::{
-    CALL_TIMEOUT, Policy, assert_unavailable_under_every_policy, behind_proxy, full, impatient, read_only, redis,
+    CALL_TIMEOUT, Policy, assert_unavailable_under_every_policy, behind_proxy, connected, full, impatient, redis,
 };
 
 async fn allows_every_policy(manager: &LockManager) {
@@ -82,24 +85,26 @@ async fn out_of_memory_server_never_grants_held_lock() {
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn read_only_replica_is_unavailable_until_promoted() {
-    let server = RedisServer::start();
+async fn read_only_replica_is_unavailable_until_promoted(backend: Backend) {
+    let server = backend.start();
     let manager = impatient(&server.url()).await;
-    read_only(&server);
+    server.set_read_only(true);
     assert_unavailable_under_every_policy(&manager).await;
-    server.cli(&["REPLICAOF", "NO", "ONE"]);
+    server.set_read_only(false);
     allows_every_policy(&manager).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn lease_on_read_only_server_lasts_until_deadline() {
-    let (server, manager) = redis().await;
+async fn lease_on_read_only_server_lasts_until_deadline(backend: Backend) {
+    let (server, manager) = connected(backend).await;
     let ttl = Duration::from_secs(3);
     let request = manager.lock("job").ttl(ttl).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     let acquired = std::time::Instant::now();
-    read_only(&server);
+    server.set_read_only(true);
     let reason = within(TIMEOUT, "the loss", guard.lease().lost()).await;
     assert_eq!(reason, LostReason::Expired);
     assert!(acquired.elapsed() >= ttl / 2, "lost after {:?}", acquired.elapsed());
@@ -110,7 +115,7 @@ async fn replica_refusing_stale_reads_is_unavailable() {
     let server = RedisServer::start();
     let manager = impatient(&server.url()).await;
     server.cli(&["CONFIG", "SET", "replica-serve-stale-data", "no"]);
-    read_only(&server);
+    server.set_read_only(true);
     assert_unavailable_under_every_policy(&manager).await;
 }
 
@@ -304,7 +309,7 @@ async fn try_acquire_follows_address_to_new_primary() {
     let guard = manager.lock("job").acquire().await.unwrap();
     guard.release().await.unwrap();
     proxy.lead_to(&new);
-    read_only(&old);
+    old.set_read_only(true);
     let guard = within(CALL_TIMEOUT, "the call", manager.lock("job").try_acquire()).await;
     let guard = guard.unwrap().expect("the lock is free");
     assert!(new.exists("lock:job"));
@@ -323,7 +328,7 @@ async fn renewal_release_and_inspect_follow_address_to_new_primary() {
         new.cli(&["SET", key, &value, "PX", "10000"]);
     }
     proxy.lead_to(&new);
-    read_only(&old);
+    old.set_read_only(true);
     let holder = within(CALL_TIMEOUT, "inspect", manager.inspect("other")).await;
     assert!(holder.unwrap().is_some());
     within(CALL_TIMEOUT, "release", other.release()).await.unwrap();
@@ -346,15 +351,16 @@ async fn error_keeps_server_or_io_error_as_source() {
     assert!(error.source().is_some(), "{error:?}");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn waiting_call_follows_address_to_new_primary() {
-    let (old, proxy, manager) = behind_proxy().await;
-    let new = RedisServer::start();
-    proxy.lead_to(&new);
-    read_only(&old);
+async fn waiting_call_follows_address_to_new_primary(backend: Backend) {
+    let (old, proxy, manager) = behind_proxy(backend).await;
+    let new = backend.start();
+    proxy.lead_to(&*new);
+    old.set_read_only(true);
     let guard = within(CALL_TIMEOUT, "the call", manager.lock("job").wait(TIMEOUT).acquire())
         .await
         .unwrap();
-    assert!(new.exists("lock:job"));
+    assert!(new.is_held("lock:job"));
     guard.release().await.unwrap();
 }

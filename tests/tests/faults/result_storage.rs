@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, current};
 use lock_tests::common::ms;
-use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, spawn, within};
+use lock_tests::{Backend, Fixture, Proxy, RedisServer, TIMEOUT, Topology, on_each_server, spawn, within};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -33,24 +33,19 @@ async fn replica(locks: LockManager, successes: Arc<Successes>) -> Vec<usize> {
     results
 }
 
+#[on_each_server]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn once_body_succeeds_once_despite_crashes_and_outage() {
-    let server = RedisServer::start();
-    for night in (0..NIGHTS).step_by(20) {
-        // Simulate a process that was killed while it held this night's lock.
-        let killed = ms(600).as_millis().to_string();
-        server.cli(&[
-            "SET",
-            &format!("lock:nightly:{night}"),
-            "a killed process",
-            "PX",
-            &killed,
-        ]);
-    }
+async fn once_body_succeeds_once_despite_crashes_and_outage(backend: Backend) {
+    let server = backend.start();
     let successes = Arc::new([const { AtomicU32::new(0) }; NIGHTS]);
     let connect = async || LockManager::connect(server.url()).await.unwrap();
     let start = |locks| spawn(replica(locks, Arc::clone(&successes)));
-    let mut replicas = vec![start(connect().await), start(connect().await)];
+    let managers = [connect().await, connect().await];
+    for night in (0..NIGHTS).step_by(20) {
+        // Simulate a process that was killed while it held this night's lock.
+        server.add_foreign_holder(&format!("lock:nightly:{night}"), ms(600));
+    }
+    let mut replicas = Vec::from(managers.map(start));
     let is_over = |night: usize| successes[night].load(Ordering::SeqCst) > 0;
     lock_tests::eventually("the middle", TIMEOUT, async || is_over(NIGHTS / 2)).await;
     server.pause();

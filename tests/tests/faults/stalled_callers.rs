@@ -8,7 +8,8 @@ use futures_util::{FutureExt as _, poll};
 use lock_runtime::LockManager;
 use lock_tests::common::{LONG, ms};
 use lock_tests::{
-    Fixture, Replication, SOON, TIMEOUT, Topology, each_backend, eventually, until_renewed, until_waited_for, within,
+    Backend, Fixture, Replication, SOON, TIMEOUT, Topology, each_backend, eventually, on_each_server, until_renewed,
+    until_waited_for, within,
 };
 use tokio::sync::oneshot;
 
@@ -58,9 +59,10 @@ async fn unpolled_calls_with_min_replicas_do_not_block_others() {
     assert!(join_all(neglected).await.iter().all(Result::is_ok));
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn unpolled_calls_do_not_prevent_reconnect() {
-    let (_server, proxy, locks) = behind_proxy().await;
+async fn unpolled_calls_do_not_prevent_reconnect(backend: Backend) {
+    let (_server, proxy, locks) = behind_proxy(backend).await;
     let request = locks.lock("held").ttl(LONG).renew_every(ms(200));
     let guard = request.acquire().await.unwrap();
     proxy.refuse(true);

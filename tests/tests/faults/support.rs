@@ -4,20 +4,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::server::unused_port;
-use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, within};
+use lock_tests::{Backend, Proxy, RedisServer, Server, TIMEOUT, eventually, within};
 
 /// The documented limit for a call when the server does not reply.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `wait` of [`retrying`], and the default wait of [`impatient`].
 pub(crate) const WAIT: Duration = Duration::from_secs(2);
 
-/// Returns the Redis key of `key` in the default namespace.
+/// Returns the name of the lock for `key` in the default namespace.
 pub(crate) fn full(key: &str) -> String {
     format!("lock:{key}")
 }
 
 /// Starts a server and connects a manager to it.
+pub(crate) async fn connected(backend: Backend) -> (Box<dyn Server>, LockManager) {
+    let server = backend.start();
+    let manager = LockManager::connect(&server.url()).await.unwrap();
+    (server, manager)
+}
+
+/// Like [`connected`], for a test that sends Redis commands.
 pub(crate) async fn redis() -> (RedisServer, LockManager) {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url()).await.unwrap();
@@ -31,9 +37,15 @@ pub(crate) async fn impatient(url: &str) -> LockManager {
 }
 
 /// Starts a server behind a proxy, and connects a manager through the proxy.
-pub(crate) async fn behind_proxy() -> (RedisServer, Proxy, LockManager) {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+pub(crate) async fn behind_proxy(backend: Backend) -> (Box<dyn Server>, Proxy, LockManager) {
+    let server = backend.start();
+    let (proxy, manager) = through_proxy(&*server).await;
+    (server, proxy, manager)
+}
+
+/// Connects a manager to `server` through a new proxy.
+pub(crate) async fn through_proxy(server: &dyn Server) -> (Proxy, LockManager) {
+    let proxy = Proxy::to(server);
     let manager = LockManager::builder()
         .url(proxy.url())
         .owner("ours")
@@ -42,7 +54,7 @@ pub(crate) async fn behind_proxy() -> (RedisServer, Proxy, LockManager) {
         .unwrap();
     // Loads the scripts and opens the connections, so that a fault hits the intended request.
     manager.lock("warm-up").run(async {}).await.unwrap();
-    (server, proxy, manager)
+    (proxy, manager)
 }
 
 /// Asserts that `manager` can acquire and release a lock.
@@ -51,17 +63,13 @@ pub(crate) async fn works(manager: &LockManager) {
     guard.unwrap().expect("the lock is free").release().await.unwrap();
 }
 
-/// Makes `server` a replica of a master that does not exist.
-pub(crate) fn read_only(server: &RedisServer) {
-    server.cli(&["REPLICAOF", "127.0.0.1", &unused_port().to_string()]);
-    server.try_cli(&["SET", "a", "b"]).unwrap_err();
-}
-
 /// Waits until a waiter for `key` is queued and has subscribed, which it does on another connection.
-pub(crate) async fn until_subscribed(server: &RedisServer, key: &str) {
-    eventually("a waiter is queued", TIMEOUT, async || server.queue_length(key) == 1).await;
-    let has_subscribed = async || !server.cli(&["PUBSUB", "CHANNELS"]).is_empty();
-    eventually("the waiter has subscribed", TIMEOUT, has_subscribed).await;
+pub(crate) async fn until_subscribed(server: &dyn Server, key: &str) {
+    eventually("a waiter is queued", TIMEOUT, async || server.waiters(&full(key)) == 1).await;
+    eventually("the waiter has subscribed", TIMEOUT, async || {
+        server.subscriptions() > 0
+    })
+    .await;
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,9 @@
 //! Child processes that enqueue or run jobs, for tests to kill.
 
 use lock_runtime::jobs::Ticket;
-use lock_tests::RedisServer;
+use lock_tests::common::LONG;
 use lock_tests::process::{self, Piped};
+use lock_tests::{Backend, Proxy, RedisServer, Server};
 
 /// The job ttl in milliseconds. It is short, so that a killed worker's jobs soon run again.
 const LEASE: &str = "500";
@@ -18,27 +19,27 @@ impl Child {
     }
 
     /// Starts a process that enqueues jobs for `order`, whose lock must be held. The jobs log their
-    /// start and end on the Redis server `record`.
-    pub(crate) fn enqueue(url: &str, record: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Child {
-        let (record, order) = (record.url(), order.to_string());
+    /// start and end.
+    pub(crate) fn enqueue(url: &str, servers: &Servers, namespace: &str, order: u64, names: &[&str]) -> Child {
+        let (record, order) = (servers.record.url(), order.to_string());
         let mut arguments = vec!["store", url, &record, namespace, &order];
         arguments.extend(names);
         Child::start(&arguments)
     }
 
     /// Starts a process that receives webhooks for order 1. It acknowledges each with a line.
-    pub(crate) fn receive(url: &str, record: &RedisServer, namespace: &str, names: &[&str]) -> Child {
-        Child::start(&[&["receive", url, &record.url(), namespace, "1"], names].concat())
+    pub(crate) fn receive(url: &str, servers: &Servers, namespace: &str, names: &[&str]) -> Child {
+        Child::start(&[&["receive", url, &servers.record.url(), namespace, "1"], names].concat())
     }
 
     /// Starts a worker process.
-    pub(crate) fn work(url: &str, record: &RedisServer, namespace: &str) -> Child {
-        Child::start(&["work", url, &record.url(), namespace, LEASE, "passes"])
+    pub(crate) fn work(url: &str, servers: &Servers, namespace: &str) -> Child {
+        Child::start(&["work", url, &servers.record.url(), namespace, LEASE, "passes"])
     }
 
     /// Like [`Child::work`], but each body waits for [`Child::open_gate`].
-    pub(crate) fn work_gated(url: &str, record: &RedisServer, namespace: &str) -> Child {
-        Child::start(&["work", url, &record.url(), namespace, LEASE, "waits"])
+    pub(crate) fn work_gated(url: &str, servers: &Servers, namespace: &str) -> Child {
+        Child::start(&["work", url, &servers.record.url(), namespace, LEASE, "waits"])
     }
 
     /// Lets one body continue.
@@ -76,53 +77,64 @@ impl Child {
     }
 }
 
-/// Acquires the lock of an order as a client of another library would.
-pub(crate) fn foreign_acquire(server: &RedisServer, namespace: &str, order: u64) {
-    server.cli(&[
-        "SET",
-        &format!("{namespace}order:{order}"),
-        "somebody-else",
-        "PX",
-        "60000",
-    ]);
+/// A server for the jobs of child processes, and a Redis server on which their bodies log.
+pub(crate) struct Servers {
+    pub(crate) jobs: Box<dyn Server>,
+    record: RedisServer,
 }
 
-/// Deletes the lock without notifying any worker.
-pub(crate) fn foreign_release(server: &RedisServer, namespace: &str, order: u64) {
-    server.cli(&["DEL", &format!("{namespace}order:{order}")]);
-}
+impl Servers {
+    pub(crate) fn start(backend: Backend) -> Servers {
+        let servers = Servers {
+            jobs: backend.start(),
+            record: RedisServer::start(),
+        };
+        // A foreign holder needs the schema, which the first client installs.
+        Child::enqueue(&servers.url(), &servers, "setup:", 0, &[]).finish();
+        servers
+    }
 
-/// Enqueues jobs from a child process, and leaves their lock free.
-pub(crate) fn enqueue_in_child(server: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Vec<Ticket> {
-    foreign_acquire(server, namespace, order);
-    let mut child = Child::enqueue(&server.url(), server, namespace, order, names);
-    let tickets = names.iter().map(|_| {
-        let line = child.line();
-        let ticket = line.strip_prefix("stored ").unwrap_or_else(|| panic!("{line}"));
-        ticket.parse().unwrap()
-    });
-    let tickets = tickets.collect();
-    child.finish();
-    foreign_release(server, namespace, order);
-    tickets
-}
+    pub(crate) fn url(&self) -> String {
+        self.jobs.url()
+    }
 
-/// The lines that the bodies have logged.
-pub(crate) fn record(server: &RedisServer, namespace: &str) -> Vec<String> {
-    let lines = server.cli(&["LRANGE", &format!("record:{namespace}"), "0", "-1"]);
-    lines.lines().map(str::to_owned).collect()
-}
+    pub(crate) fn proxy(&self) -> Proxy {
+        Proxy::to(&*self.jobs)
+    }
 
-/// How often the bodies have logged `line`.
-pub(crate) fn times_recorded(server: &RedisServer, namespace: &str, line: &str) -> usize {
-    record(server, namespace)
-        .iter()
-        .filter(|written| *written == line)
-        .count()
-}
+    /// Gives the lock of an order to a holder that no process renews or releases.
+    pub(crate) fn foreign_acquire(&self, namespace: &str, order: u64) {
+        self.jobs.add_foreign_holder(&format!("{namespace}order:{order}"), LONG);
+    }
 
-/// The number of jobs on the server: waiting, running or dead.
-pub(crate) fn job_count(server: &RedisServer, namespace: &str) -> usize {
-    let payloads = format!("{namespace}distributed-lock:{{queue:{namespace}}}:payloads");
-    server.cli(&["HLEN", &payloads]).parse().unwrap()
+    /// Deletes the lock without notifying any worker.
+    pub(crate) fn foreign_release(&self, namespace: &str, order: u64) {
+        self.jobs.delete_lock(&format!("{namespace}order:{order}"));
+    }
+
+    /// Enqueues jobs from a child process, and leaves their lock free.
+    pub(crate) fn enqueue_in_child(&self, namespace: &str, order: u64, names: &[&str]) -> Vec<Ticket> {
+        self.foreign_acquire(namespace, order);
+        let mut child = Child::enqueue(&self.url(), self, namespace, order, names);
+        let tickets = names.iter().map(|_| {
+            let line = child.line();
+            let ticket = line.strip_prefix("stored ").unwrap_or_else(|| panic!("{line}"));
+            ticket.parse().unwrap()
+        });
+        let tickets = tickets.collect();
+        child.finish();
+        self.foreign_release(namespace, order);
+        tickets
+    }
+
+    /// The lines that the bodies have logged.
+    pub(crate) fn record(&self, namespace: &str) -> Vec<String> {
+        let lines = self.record.cli(&["LRANGE", &format!("record:{namespace}"), "0", "-1"]);
+        lines.lines().map(str::to_owned).collect()
+    }
+
+    /// How often the bodies have logged `line`.
+    pub(crate) fn times_recorded(&self, namespace: &str, line: &str) -> usize {
+        self.record(namespace).iter().filter(|written| *written == line).count()
+    }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::JobState;
-use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, each_backend, eventually, eventually_blocking};
+use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, each_backend, eventually, eventually_blocking, on_each_server};
 
-use crate::child::{Child, enqueue_in_child, job_count, record};
+use crate::child::{Child, Servers};
 use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, ms, until_done};
 
 /// A job ttl that is shorter than the bodies in these tests, so that it must be renewed.
@@ -52,9 +52,10 @@ async fn body_blocking_one_of_two_threads_keeps_job_lease() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn body_blocking_only_thread_keeps_job_lease_on_redis() {
-    let fixture = Fixture::redis().await;
+async fn body_blocking_only_thread_keeps_job_lease(backend: Backend) {
+    let fixture = Fixture::of(backend).await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
     let busy = shop.worker(fixture.another_manager()).job_ttl(LEASE);
@@ -78,34 +79,35 @@ async fn body_blocking_only_thread_keeps_job_lease_on_redis() {
     other.stop().await;
 }
 
+#[on_each_server]
 #[test]
-fn resumed_worker_does_not_rerun_jobs_finished_elsewhere() {
-    let server = RedisServer::start();
+fn resumed_worker_does_not_rerun_jobs_finished_elsewhere(backend: Backend) {
+    let servers = Servers::start(backend);
     let namespace = "sleeper:";
-    let tickets = enqueue_in_child(&server, namespace, 1, &["job", "next"]);
-    let mut sleeper = Child::work_gated(&server.url(), &server, namespace);
+    let tickets = servers.enqueue_in_child(namespace, 1, &["job", "next"]);
+    let mut sleeper = Child::work_gated(&servers.url(), &servers, namespace);
     assert_eq!(sleeper.line(), "begins job");
     sleeper.pause();
-    let survivor = Child::work(&server.url(), &server, namespace);
+    let survivor = Child::work(&servers.url(), &servers, namespace);
     eventually_blocking("the other worker has finished both jobs", TIMEOUT, || {
-        job_count(&server, namespace) == 0
+        servers.jobs.job_count(namespace) == 0
     });
     assert_eq!(
-        record(&server, namespace),
+        servers.record(namespace),
         ["begins job", "begins job", "ends job", "begins next", "ends next"]
     );
     sleeper.resume();
     sleeper.open_gate();
     // The resumed worker has lost its lease, but must still run new jobs.
     survivor.finish();
-    let third = enqueue_in_child(&server, namespace, 1, &["third"]);
+    let third = servers.enqueue_in_child(namespace, 1, &["third"]);
     assert_eq!((tickets.len(), third.len()), (2, 1));
     sleeper.open_gate();
     eventually_blocking("the resumed worker runs a new job", TIMEOUT, || {
         sleeper.open_gate();
-        job_count(&server, namespace) == 0
+        servers.jobs.job_count(namespace) == 0
     });
-    let record = record(&server, namespace);
+    let record = servers.record(namespace);
     let started = |name: &str| record.iter().filter(|line| **line == format!("begins {name}")).count();
     assert_eq!(
         (started("job"), started("next"), started("third")),
@@ -115,10 +117,11 @@ fn resumed_worker_does_not_rerun_jobs_finished_elsewhere() {
     sleeper.finish();
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn worker_disconnected_before_body_skips_job_finished_elsewhere() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+async fn worker_disconnected_before_body_skips_job_finished_elsewhere(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let cut_off = LockManager::connect(&proxy.url()).await.unwrap();
     let direct = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&direct);

@@ -6,22 +6,19 @@ use std::time::Instant;
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{JobOutcome, Ticket};
-use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually_blocking};
+use lock_tests::common::runtime;
+use lock_tests::{Backend, Proxy, TIMEOUT, eventually, eventually_blocking, on_each_server};
 
-use crate::child::{Child, enqueue_in_child, foreign_acquire, foreign_release, job_count, record, times_recorded};
-use crate::support::BELOW_POLL_INTERVAL;
+use crate::child::{Child, Servers};
+use crate::support::{BELOW_POLL_INTERVAL, ms};
 
 /// How many kill points are tested at the same time.
 const CONCURRENT_RUNS: usize = 6;
 
 /// Waits for the outcome of a job, with a new manager.
-fn until_ended(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutcome {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(async {
-        let builder = LockManager::builder().url(server.url()).namespace(namespace);
+fn until_ended(servers: &Servers, namespace: &str, ticket: Ticket) -> JobOutcome {
+    runtime().block_on(async {
+        let builder = LockManager::builder().url(servers.url()).namespace(namespace);
         let locks = builder.connect().await.unwrap();
         let queue = locks.queue();
         let end = tokio::time::timeout(TIMEOUT, queue.wait(ticket)).await;
@@ -56,56 +53,58 @@ fn freeze_at(proxy: &Proxy, namespace: &str, (number, after): (usize, bool)) {
     }
 }
 
+#[on_each_server]
 #[test]
-fn worker_killed_at_any_request_loses_no_job() {
-    let server = RedisServer::start();
+fn worker_killed_at_any_request_loses_no_job(backend: Backend) {
+    let servers = Servers::start(backend);
     // First count the requests of a run without a kill.
     let requests = {
-        let (namespace, proxy) = ("calm:", Proxy::to(&server));
-        let ticket = enqueue_in_child(&server, namespace, 1, &["job"])[0];
-        let worker = Child::work(&proxy.url(), &server, namespace);
-        assert_eq!(until_ended(&server, namespace, ticket), JobOutcome::Done);
-        assert_eq!(record(&server, namespace), ["begins job", "ends job"]);
+        let (namespace, proxy) = ("calm:", servers.proxy());
+        let ticket = servers.enqueue_in_child(namespace, 1, &["job"])[0];
+        let worker = Child::work(&proxy.url(), &servers, namespace);
+        assert_eq!(until_ended(&servers, namespace, ticket), JobOutcome::Done);
+        assert_eq!(servers.record(namespace), ["begins job", "ends job"]);
         worker.finish();
         proxy.requests_with(namespace)
     };
     assert!((3..40).contains(&requests), "{requests} requests for one job");
     in_parallel(&kill_points(requests), |moment| {
         let namespace = format!("killed-{}-{}:", moment.0, moment.1);
-        let ticket = enqueue_in_child(&server, &namespace, 1, &["job"])[0];
-        let proxy = Proxy::to(&server);
+        let ticket = servers.enqueue_in_child(&namespace, 1, &["job"])[0];
+        let proxy = servers.proxy();
         freeze_at(&proxy, &namespace, *moment);
-        let mut victim = Child::work(&proxy.url(), &server, &namespace);
+        let mut victim = Child::work(&proxy.url(), &servers, &namespace);
         eventually_blocking("the worker reaches the kill point or finishes", TIMEOUT, || {
-            proxy.is_frozen() || job_count(&server, &namespace) == 0
+            proxy.is_frozen() || servers.jobs.job_count(&namespace) == 0
         });
         victim.kill();
-        let survivor = Child::work(&server.url(), &server, &namespace);
+        let survivor = Child::work(&servers.url(), &servers, &namespace);
         assert_eq!(
-            until_ended(&server, &namespace, ticket),
+            until_ended(&servers, &namespace, ticket),
             JobOutcome::Done,
             "{namespace}"
         );
         survivor.finish();
         let (started, ended) = (
-            times_recorded(&server, &namespace, "begins job"),
-            times_recorded(&server, &namespace, "ends job"),
+            servers.times_recorded(&namespace, "begins job"),
+            servers.times_recorded(&namespace, "ends job"),
         );
         assert!(
             (1..=2).contains(&started) && (1..=started).contains(&ended),
             "{namespace}: {started}, {ended}"
         );
-        assert_eq!(job_count(&server, &namespace), 0, "{namespace}");
+        assert_eq!(servers.jobs.job_count(&namespace), 0, "{namespace}");
     });
 }
 
+#[on_each_server]
 #[test]
-fn caller_killed_at_any_request_enqueues_at_most_once() {
-    let server = RedisServer::start();
+fn caller_killed_at_any_request_enqueues_at_most_once(backend: Backend) {
+    let servers = Servers::start(backend);
     let requests = {
-        let (namespace, proxy) = ("calm:", Proxy::to(&server));
-        foreign_acquire(&server, namespace, 1);
-        let mut caller = Child::enqueue(&proxy.url(), &server, namespace, 1, &["job"]);
+        let (namespace, proxy) = ("calm:", servers.proxy());
+        servers.foreign_acquire(namespace, 1);
+        let mut caller = Child::enqueue(&proxy.url(), &servers, namespace, 1, &["job"]);
         assert!(caller.line().starts_with("stored "));
         caller.finish();
         proxy.requests_with(namespace)
@@ -113,101 +112,105 @@ fn caller_killed_at_any_request_enqueues_at_most_once() {
     assert!((2..20).contains(&requests), "{requests} requests");
     in_parallel(&kill_points(requests), |moment| {
         let namespace = format!("caller-{}-{}:", moment.0, moment.1);
-        let proxy = Proxy::to(&server);
-        foreign_acquire(&server, &namespace, 1);
+        let proxy = servers.proxy();
+        servers.foreign_acquire(&namespace, 1);
         freeze_at(&proxy, &namespace, *moment);
-        let mut victim = Child::enqueue(&proxy.url(), &server, &namespace, 1, &["job"]);
+        let mut victim = Child::enqueue(&proxy.url(), &servers, &namespace, 1, &["job"]);
         eventually_blocking("the caller reaches the kill point or exits", TIMEOUT, || {
             proxy.is_frozen() || victim.has_ended()
         });
         victim.kill();
-        foreign_release(&server, &namespace, 1);
-        let jobs = job_count(&server, &namespace);
+        servers.foreign_release(&namespace, 1);
+        let jobs = servers.jobs.job_count(&namespace);
         assert!(jobs <= 1, "{namespace}: {jobs} jobs");
-        let survivor = Child::work(&server.url(), &server, &namespace);
-        eventually_blocking("the queue is empty", TIMEOUT, || job_count(&server, &namespace) == 0);
-        assert_eq!(times_recorded(&server, &namespace, "ends job"), jobs, "{namespace}");
+        let survivor = Child::work(&servers.url(), &servers, &namespace);
+        eventually_blocking("the queue is empty", TIMEOUT, || {
+            servers.jobs.job_count(&namespace) == 0
+        });
+        assert_eq!(servers.times_recorded(&namespace, "ends job"), jobs, "{namespace}");
         survivor.finish();
     });
 }
 
 /// Starts a worker behind a proxy, and returns once its job is blocked inside the body.
-fn worker_in_body(server: &RedisServer, namespace: &str) -> (Ticket, Proxy, Child) {
-    let ticket = enqueue_in_child(server, namespace, 1, &["job"])[0];
-    let proxy = Proxy::to(server);
-    let mut victim = Child::work_gated(&proxy.url(), server, namespace);
+fn worker_in_body(servers: &Servers, namespace: &str) -> (Ticket, Proxy, Child) {
+    let ticket = servers.enqueue_in_child(namespace, 1, &["job"])[0];
+    let proxy = servers.proxy();
+    let mut victim = Child::work_gated(&proxy.url(), servers, namespace);
     assert_eq!(victim.line(), "begins job");
     (ticket, proxy, victim)
 }
 
-/// The expiry of the only running job's lease, in milliseconds of the server's clock.
-fn lease_expires_at(server: &RedisServer, namespace: &str) -> f64 {
-    let running = format!("{namespace}distributed-lock:{{queue:{namespace}}}:running");
-    let answer = server.cli(&["ZRANGE", &running, "0", "0", "WITHSCORES"]);
-    let score = answer.lines().next_back().expect("a job is running");
-    score.trim().parse().expect("a score is a number")
+/// Waits until the lease of a running job has been renewed several times.
+async fn until_lease_is_renewed(servers: &Servers, namespace: &str, ticket: Ticket) {
+    let builder = LockManager::builder().url(servers.url()).namespace(namespace);
+    let queue = builder.connect().await.unwrap().queue();
+    let expiry = async || queue.get(ticket).await.unwrap().unwrap().lease_expires_at().unwrap();
+    let later = expiry().await + ms(1_500);
+    eventually("the job lease is renewed", TIMEOUT, async || expiry().await > later).await;
 }
 
+#[on_each_server]
 #[test]
-fn job_runs_again_after_worker_is_killed_in_body() {
-    let server = RedisServer::start();
-    let (ticket, _proxy, mut victim) = worker_in_body(&server, "body:");
-    let survivor = Child::work(&server.url(), &server, "body:");
+fn job_runs_again_after_worker_is_killed_in_body(backend: Backend) {
+    let servers = Servers::start(backend);
+    let (ticket, _proxy, mut victim) = worker_in_body(&servers, "body:");
+    let survivor = Child::work(&servers.url(), &servers, "body:");
     // No other worker runs the job while the first one renews its lease.
-    let first = lease_expires_at(&server, "body:");
-    eventually_blocking("the job lease is renewed several times", TIMEOUT, || {
-        lease_expires_at(&server, "body:") > first + 1_500.0
-    });
-    assert_eq!(record(&server, "body:"), ["begins job"]);
+    runtime().block_on(until_lease_is_renewed(&servers, "body:", ticket));
+    assert_eq!(servers.record("body:"), ["begins job"]);
     victim.kill();
     let killed = Instant::now();
-    assert_eq!(until_ended(&server, "body:", ticket), JobOutcome::Done);
+    assert_eq!(until_ended(&servers, "body:", ticket), JobOutcome::Done);
     assert!(killed.elapsed() < BELOW_POLL_INTERVAL, "it took {:?}", killed.elapsed());
-    assert_eq!(record(&server, "body:"), ["begins job", "begins job", "ends job"]);
+    assert_eq!(servers.record("body:"), ["begins job", "begins job", "ends job"]);
     survivor.finish();
 }
 
+#[on_each_server]
 #[test]
-fn job_runs_again_if_worker_is_killed_before_acknowledgement() {
-    let server = RedisServer::start();
-    let (ticket, proxy, mut victim) = worker_in_body(&server, "after:");
+fn job_runs_again_if_worker_is_killed_before_acknowledgement(backend: Backend) {
+    let servers = Servers::start(backend);
+    let (ticket, proxy, mut victim) = worker_in_body(&servers, "after:");
     proxy.freeze();
     victim.open_gate();
     assert_eq!(victim.line(), "ends job");
     victim.kill();
-    let survivor = Child::work(&server.url(), &server, "after:");
-    assert_eq!(until_ended(&server, "after:", ticket), JobOutcome::Done);
+    let survivor = Child::work(&servers.url(), &servers, "after:");
+    assert_eq!(until_ended(&servers, "after:", ticket), JobOutcome::Done);
     assert_eq!(
-        record(&server, "after:"),
+        servers.record("after:"),
         ["begins job", "ends job", "begins job", "ends job"]
     );
     survivor.finish();
 }
 
+#[on_each_server]
 #[test]
-fn job_runs_once_if_worker_is_killed_after_acknowledgement() {
-    let server = RedisServer::start();
-    let (ticket, _proxy, mut victim) = worker_in_body(&server, "acknowledged:");
+fn job_runs_once_if_worker_is_killed_after_acknowledgement(backend: Backend) {
+    let servers = Servers::start(backend);
+    let (ticket, _proxy, mut victim) = worker_in_body(&servers, "acknowledged:");
     victim.open_gate();
-    assert_eq!(until_ended(&server, "acknowledged:", ticket), JobOutcome::Done);
+    assert_eq!(until_ended(&servers, "acknowledged:", ticket), JobOutcome::Done);
     victim.kill();
-    let survivor = Child::work(&server.url(), &server, "acknowledged:");
-    let next = enqueue_in_child(&server, "acknowledged:", 1, &["next"])[0];
-    assert_eq!(until_ended(&server, "acknowledged:", next), JobOutcome::Done);
+    let survivor = Child::work(&servers.url(), &servers, "acknowledged:");
+    let next = servers.enqueue_in_child("acknowledged:", 1, &["next"])[0];
+    assert_eq!(until_ended(&servers, "acknowledged:", next), JobOutcome::Done);
     assert_eq!(
-        record(&server, "acknowledged:"),
+        servers.record("acknowledged:"),
         ["begins job", "ends job", "begins next", "ends next"]
     );
     survivor.finish();
 }
 
+#[on_each_server]
 #[test]
-fn jobs_keep_order_when_workers_are_killed() {
+fn jobs_keep_order_when_workers_are_killed(backend: Backend) {
     const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
-    let server = RedisServer::start();
-    let tickets = enqueue_in_child(&server, "order:", 1, &NAMES);
+    let servers = Servers::start(backend);
+    let tickets = servers.enqueue_in_child("order:", 1, &NAMES);
     for round in 0..4 {
-        let mut victim = Child::work_gated(&server.url(), &server, "order:");
+        let mut victim = Child::work_gated(&servers.url(), &servers, "order:");
         for _ in 0..=round % 2 {
             assert!(victim.line().starts_with("begins "));
             victim.open_gate();
@@ -216,13 +219,13 @@ fn jobs_keep_order_when_workers_are_killed() {
         // The next job may or may not have started.
         victim.kill();
     }
-    let survivor = Child::work(&server.url(), &server, "order:");
+    let survivor = Child::work(&servers.url(), &servers, "order:");
     assert_eq!(
-        until_ended(&server, "order:", *tickets.last().unwrap()),
+        until_ended(&servers, "order:", *tickets.last().unwrap()),
         JobOutcome::Done
     );
     survivor.finish();
-    let record = record(&server, "order:");
+    let record = servers.record("order:");
     let started: Vec<_> = record.iter().filter_map(|line| line.strip_prefix("begins ")).collect();
     assert!(started.is_sorted(), "{started:?}");
     for name in NAMES {
@@ -234,67 +237,67 @@ fn jobs_keep_order_when_workers_are_killed() {
     );
 }
 
+#[on_each_server]
 #[test]
-fn two_workers_rerun_each_job_of_killed_worker_once() {
-    let server = RedisServer::start();
+fn two_workers_rerun_each_job_of_killed_worker_once(backend: Backend) {
+    let servers = Servers::start(backend);
     let mut tickets = Vec::new();
     for order in 1..=6 {
-        tickets.extend(enqueue_in_child(&server, "three:", order, &[&format!("job {order}")]));
+        tickets.extend(servers.enqueue_in_child("three:", order, &[&format!("job {order}")]));
     }
-    let mut victim = Child::work_gated(&server.url(), &server, "three:");
+    let mut victim = Child::work_gated(&servers.url(), &servers, "three:");
     for _ in 1..=6 {
         assert!(victim.line().starts_with("begins "));
     }
-    let survivors = [(); 2].map(|()| Child::work(&server.url(), &server, "three:"));
+    let survivors = [(); 2].map(|()| Child::work(&servers.url(), &servers, "three:"));
     victim.kill();
     for ticket in tickets {
-        assert_eq!(until_ended(&server, "three:", ticket), JobOutcome::Done);
+        assert_eq!(until_ended(&servers, "three:", ticket), JobOutcome::Done);
     }
     for order in 1..=6 {
-        assert_eq!(times_recorded(&server, "three:", &format!("begins job {order}")), 2);
-        assert_eq!(times_recorded(&server, "three:", &format!("ends job {order}")), 1);
+        assert_eq!(servers.times_recorded("three:", &format!("begins job {order}")), 2);
+        assert_eq!(servers.times_recorded("three:", &format!("ends job {order}")), 1);
     }
     survivors.into_iter().for_each(Child::finish);
 }
 
+#[on_each_server]
 #[test]
-fn acknowledged_webhooks_are_applied_in_order_although_processes_are_killed() {
-    let (redis, database) = (RedisServer::start(), lock_test_postgres::TestDatabase::new());
-    let servers = [("on-redis:", redis.url()), ("on-postgres:", database.url())];
-    in_parallel(&servers, |(namespace, url)| {
-        let mut acknowledged = Vec::new();
-        for round in 0..4 {
-            let names: Vec<_> = (0..50).map(|number| format!("{round}.{number:02}")).collect();
-            let mut worker = Child::work_gated(url, &redis, namespace);
-            let mut receiver = Child::receive(
-                url,
-                &redis,
-                namespace,
-                &Vec::from_iter(names.iter().map(String::as_str)),
-            );
-            for name in &names[..5] {
-                assert!(receiver.line().starts_with("stored "));
-                acknowledged.push(name.clone());
-            }
-            receiver.kill();
-            // The worker applies one event, and is killed in the middle of the next.
-            assert!(worker.line().starts_with("begins "));
-            worker.open_gate();
-            assert!(worker.line().starts_with("ends "));
-            assert!(worker.line().starts_with("begins "));
-            worker.kill();
-        }
-        let worker = Child::work(url, &redis, namespace);
-        eventually_blocking("the last event is applied", TIMEOUT, || {
-            times_recorded(&redis, namespace, "ends 3.04") > 0
-        });
-        worker.finish();
-        let lines = record(&redis, namespace);
-        let applied: Vec<_> = lines.iter().filter_map(|line| line.strip_prefix("ends ")).collect();
-        assert!(applied.is_sorted(), "{applied:?}");
-        assert!(
-            acknowledged.iter().all(|name| applied.contains(&&**name)),
-            "{applied:?}"
+fn acknowledged_webhooks_are_applied_in_order_although_processes_are_killed(backend: Backend) {
+    let servers = Servers::start(backend);
+    let (namespace, url) = ("webhooks:", &servers.url());
+    let mut acknowledged = Vec::new();
+    for round in 0..4 {
+        let names: Vec<_> = (0..50).map(|number| format!("{round}.{number:02}")).collect();
+        let mut worker = Child::work_gated(url, &servers, namespace);
+        let mut receiver = Child::receive(
+            url,
+            &servers,
+            namespace,
+            &Vec::from_iter(names.iter().map(String::as_str)),
         );
+        for name in &names[..5] {
+            assert!(receiver.line().starts_with("stored "));
+            acknowledged.push(name.clone());
+        }
+        receiver.kill();
+        // The worker applies one event, and is killed in the middle of the next.
+        assert!(worker.line().starts_with("begins "));
+        worker.open_gate();
+        assert!(worker.line().starts_with("ends "));
+        assert!(worker.line().starts_with("begins "));
+        worker.kill();
+    }
+    let worker = Child::work(url, &servers, namespace);
+    eventually_blocking("the last event is applied", TIMEOUT, || {
+        servers.times_recorded(namespace, "ends 3.04") > 0
     });
+    worker.finish();
+    let lines = servers.record(namespace);
+    let applied: Vec<_> = lines.iter().filter_map(|line| line.strip_prefix("ends ")).collect();
+    assert!(applied.is_sorted(), "{applied:?}");
+    assert!(
+        acknowledged.iter().all(|name| applied.contains(&&**name)),
+        "{applied:?}"
+    );
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{Cancellation, JobOutcome, JobState, Ticket};
-use lock_tests::{Proxy, RedisServer, Stopwatch, TIMEOUT, eventually, spawn};
+use lock_tests::{Backend, Proxy, Server, Stopwatch, TIMEOUT, eventually, on_each_server, spawn};
 
 use crate::functions::{ship_many_attempts, ship_short_delay};
 use crate::support::{
@@ -24,7 +24,7 @@ struct Clients {
 }
 
 impl Clients {
-    async fn to(server: &RedisServer, namespace: &str) -> Clients {
+    async fn to(server: &dyn Server, namespace: &str) -> Clients {
         let proxy = Proxy::to(server);
         let connect = async |url: String| {
             let builder = LockManager::builder().url(url).namespace(namespace);
@@ -51,7 +51,7 @@ impl Clients {
 
 /// Enqueues and runs one job, and drops the reply to request `number` (0 for none). Returns the
 /// number of requests.
-async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: bool) -> usize {
+async fn run_job(server: &dyn Server, number: usize, action: Action, succeeds: bool) -> usize {
     let namespace = format!("job-{number}-{succeeds}:");
     let clients = Clients::to(server, &namespace).await;
     let shop = Shop::new(&clients.proxied);
@@ -92,40 +92,43 @@ async fn run_job(server: &RedisServer, number: usize, action: Action, succeeds: 
     clients.proxy.requests_with(&namespace)
 }
 
-async fn lose_each_reply(action: Action, succeeds: bool) {
-    let server = RedisServer::start();
+async fn lose_each_reply(backend: Backend, action: Action, succeeds: bool) {
+    let server = backend.start();
     // Count the requests of a second run, because the first run also loads the scripts.
-    run_job(&server, 0, action.clone(), succeeds).await;
-    let requests = run_job(&server, usize::MAX, action.clone(), succeeds).await;
+    run_job(&*server, 0, action.clone(), succeeds).await;
+    let requests = run_job(&*server, usize::MAX, action.clone(), succeeds).await;
     assert!((4..50).contains(&requests), "{requests} requests for one job");
     let numbers: Vec<usize> = (1..=requests).collect();
     for some in numbers.chunks(CONCURRENT_RUNS) {
         let runs = some
             .iter()
-            .map(|number| run_job(&server, *number, action.clone(), succeeds));
+            .map(|number| run_job(&*server, *number, action.clone(), succeeds));
         futures_util::future::join_all(runs).await;
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn job_runs_once_whichever_reply_is_lost() {
-    lose_each_reply(Action::Sleep { ms: 5 }, true).await;
+async fn job_runs_once_whichever_reply_is_lost(backend: Backend) {
+    lose_each_reply(backend, Action::Sleep { ms: 5 }, true).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn failing_job_becomes_one_dead_letter_whichever_reply_is_lost() {
-    lose_each_reply(fail(), false).await;
+async fn failing_job_becomes_one_dead_letter_whichever_reply_is_lost(backend: Backend) {
+    lose_each_reply(backend, fail(), false).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn stopping_worker_returns_job_despite_lost_reply() {
-    let server = RedisServer::start();
-    let clients = Clients::to(&server, "back:").await;
+async fn stopping_worker_returns_job_despite_lost_reply(backend: Backend) {
+    let server = backend.start();
+    let clients = Clients::to(&*server, "back:").await;
     let shop = Shop::new(&clients.proxied);
     let ticket = shop.enqueue_free(7, "job", Action::HangOnce).await;
     let worker = WorkerTask::start(shop.worker(&clients.proxied).grace(ms(10)));
     shop.until_running(1).await;
-    clients.proxy.lose_reply_to("{queue:");
+    clients.proxy.lose_reply_to(backend.job_requests());
     worker.stop().await;
     clients.proxy.assert_lost_replies(1).await;
     let worker = shop.work(&clients.direct);
@@ -134,7 +137,7 @@ async fn stopping_worker_returns_job_despite_lost_reply() {
 }
 
 /// Creates three dead letters, and a shop that uses the proxied manager.
-async fn with_dead_letters(server: &RedisServer) -> (Clients, Shop, Vec<Ticket>) {
+async fn with_dead_letters(server: &dyn Server) -> (Clients, Shop, Vec<Ticket>) {
     let clients = Clients::to(server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
     let worker = shop.work(&clients.direct);
@@ -149,26 +152,28 @@ async fn with_dead_letters(server: &RedisServer) -> (Clients, Shop, Vec<Ticket>)
     (clients, shop, tickets)
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn cancel_reports_success_despite_lost_reply() {
-    let server = RedisServer::start();
-    let clients = Clients::to(&server, "lock:").await;
+async fn cancel_reports_success_despite_lost_reply(backend: Backend) {
+    let server = backend.start();
+    let clients = Clients::to(&*server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
     let _held = hold(&clients.direct, 7).await;
     let ticket = shop.enqueue(7, "job", Action::Succeed).await;
     clients.warm_up().await;
-    clients.proxy.lose_reply_to("{queue:");
+    clients.proxy.lose_reply_to(backend.job_requests());
     let cancelled = clients.proxied.queue().cancel(ticket).await.unwrap();
     assert_eq!(cancelled, Cancellation::Cancelled);
     clients.proxy.assert_lost_replies(1).await;
     assert_eq!(counts(&clients.direct).await, [0; 4]);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn retry_reports_success_despite_lost_reply() {
-    let server = RedisServer::start();
-    let (clients, shop, tickets) = with_dead_letters(&server).await;
-    clients.proxy.lose_reply_to("{queue:");
+async fn retry_reports_success_despite_lost_reply(backend: Backend) {
+    let server = backend.start();
+    let (clients, shop, tickets) = with_dead_letters(&*server).await;
+    clients.proxy.lose_reply_to(backend.job_requests());
     let sent = clients.proxied.queue().retry(tickets[0]).await;
     clients.proxy.assert_lost_replies(1).await;
     assert!(sent.unwrap(), "`retry` requeued the job, but returned false");
@@ -180,12 +185,13 @@ async fn retry_reports_success_despite_lost_reply() {
     assert_eq!(shop.started().len(), 4);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn resent_retry_does_not_requeue_job_that_died_again() {
-    let server = RedisServer::start();
-    let (clients, shop, tickets) = with_dead_letters(&server).await;
+async fn resent_retry_does_not_requeue_job_that_died_again(backend: Backend) {
+    let server = backend.start();
+    let (clients, shop, tickets) = with_dead_letters(&*server).await;
     let worker = shop.work(&clients.direct);
-    clients.proxy.lose_reply_to("{queue:");
+    clients.proxy.lose_reply_to(backend.job_requests());
     // The resent request must arrive only after the job has died again.
     clients.proxy.refuse(true);
     let (queue, ticket) = (clients.proxied.queue(), tickets[0]);
@@ -202,12 +208,13 @@ async fn resent_retry_does_not_requeue_job_that_died_again() {
     assert_eq!(shop.started().len(), 4);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn retry_all_and_purge_complete_despite_lost_reply() {
-    let server = RedisServer::start();
+async fn retry_all_and_purge_complete_despite_lost_reply(backend: Backend) {
+    let server = backend.start();
     for number in 1..=3 {
-        let (clients, shop, _) = with_dead_letters(&server).await;
-        clients.proxy.lose_reply_to_the(number, "{queue:");
+        let (clients, shop, _) = with_dead_letters(&*server).await;
+        clients.proxy.lose_reply_to_the(number, backend.job_requests());
         clients.proxied.queue().retry_all().await.unwrap();
         let [due, delayed, running, dead] = counts(&clients.direct).await;
         assert_eq!((due + delayed, running, dead), (3, 0, 0));
@@ -218,36 +225,38 @@ async fn retry_all_and_purge_complete_despite_lost_reply() {
         })
         .await;
         worker.stop().await;
-        clients.proxy.lose_reply_to_the(number, "{queue:");
+        clients.proxy.lose_reply_to_the(number, backend.job_requests());
         clients.proxied.queue().purge(ms(0)).await.unwrap();
         assert_eq!(counts(&clients.direct).await, [0; 4]);
     }
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn read_operations_succeed_despite_lost_reply() {
-    let server = RedisServer::start();
-    let (clients, _, tickets) = with_dead_letters(&server).await;
+async fn read_operations_succeed_despite_lost_reply(backend: Backend) {
+    let server = backend.start();
+    let (clients, _, tickets) = with_dead_letters(&*server).await;
     let queue = clients.proxied.queue();
-    clients.proxy.lose_reply_to("{queue:");
+    clients.proxy.lose_reply_to("lock:");
     assert_eq!(queue.counts().await.unwrap().dead, 3);
-    clients.proxy.lose_reply_to("{queue:");
+    clients.proxy.lose_reply_to("lock:");
     assert_eq!(queue.list(JobState::Dead, 0, 10).await.unwrap().len(), 3);
-    clients.proxy.lose_reply_to("{queue:");
+    clients.proxy.lose_reply_to("lock:");
     assert!(queue.get(tickets[0]).await.unwrap().is_some());
-    clients.proxy.lose_reply_to("{queue:");
+    clients.proxy.lose_reply_to("lock:");
     assert!(matches!(queue.wait(tickets[0]).await.unwrap(), JobOutcome::Dead { .. }));
     clients.proxy.assert_lost_replies(4).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn enqueue_without_reply_is_unavailable_within_5_s() {
-    let server = RedisServer::start();
-    let clients = Clients::to(&server, "lock:").await;
+async fn enqueue_without_reply_is_unavailable_within_5_s(backend: Backend) {
+    let server = backend.start();
+    let clients = Clients::to(&*server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
     let _held = hold(&clients.direct, 7).await;
     // The acquire request gets its reply, but the enqueue request does not.
-    clients.proxy.freeze_after_the(1, "{queue:");
+    clients.proxy.freeze_after_the(1, backend.job_requests());
     assert_unavailable(&shop, 7).await;
     clients.proxy.thaw();
     clients.proxy.cut();
@@ -256,10 +265,11 @@ async fn enqueue_without_reply_is_unavailable_within_5_s() {
     assert!(due + delayed <= 1 && running + dead == 0);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn job_is_settled_after_disconnect_and_runs_once() {
-    let server = RedisServer::start();
-    let clients = Clients::to(&server, "lock:").await;
+async fn job_is_settled_after_disconnect_and_runs_once(backend: Backend) {
+    let server = backend.start();
+    let clients = Clients::to(&*server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
     let ticket = shop.enqueue_free(7, "job", Action::Gate).await;
     let worker = shop.work(&clients.proxied);

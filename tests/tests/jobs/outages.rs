@@ -6,8 +6,7 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_runtime::jobs::JobOutcome;
-use lock_tests::server::unused_port;
-use lock_tests::{Fixture, RedisServer, TIMEOUT, eventually, within};
+use lock_tests::{Backend, Fixture, RedisServer, TIMEOUT, eventually, on_each_server, within};
 
 use crate::functions::ship_short_hold;
 use crate::support::{
@@ -76,17 +75,18 @@ async fn running_job_is_renewed_and_settled_while_out_of_memory() {
     two.stop().await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn demoted_server_is_unavailable_until_promoted_again() {
-    let server = RedisServer::start();
+async fn demoted_server_is_unavailable_until_promoted_again(backend: Backend) {
+    let server = backend.start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     let ticket = shop.enqueue_retrying(7, "job", Action::Succeed).await;
-    server.cli(&["REPLICAOF", "127.0.0.1", &unused_port().to_string()]);
+    server.set_read_only(true);
     let worker = shop.work(&locks);
     assert_unavailable(&shop, 9).await;
     assert_eq!(shop.started(), [""; 0]);
-    server.cli(&["REPLICAOF", "NO", "ONE"]);
+    server.set_read_only(false);
     let queue = locks.queue();
     eventually("the job has run", TIMEOUT, async || {
         queue.get(ticket).await.is_ok_and(|job| job.is_none())
@@ -96,10 +96,11 @@ async fn demoted_server_is_unavailable_until_promoted_again() {
     worker.stop().await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn worker_stops_in_time_while_server_hangs() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
+async fn worker_stops_in_time_while_server_hangs(backend: Backend) {
+    let server = backend.start();
+    let fixture = Fixture::on(&*server).await;
     let shop = Shop::new(fixture.manager());
     let worker = shop.worker(fixture.manager()).grace(ms(500));
     let worker = WorkerTask::start(worker);
@@ -118,9 +119,10 @@ async fn worker_stops_in_time_while_server_hangs() {
     assert_eq!(shop.finished(), ["job"]);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn server_pause_longer_than_leases_keeps_jobs_exclusive() {
-    let server = RedisServer::start();
+async fn server_pause_longer_than_leases_keeps_jobs_exclusive(backend: Backend) {
+    let server = backend.start();
     let builder = || LockManager::builder().url(server.url());
     let (one, two) = (builder().connect().await.unwrap(), builder().connect().await.unwrap());
     let shop = Shop::new(&one);
@@ -156,23 +158,26 @@ async fn server_pause_longer_than_leases_keeps_jobs_exclusive() {
     join_all(workers.map(WorkerTask::stop)).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn enqueue_on_hung_server_fails_within_5_s() {
-    let fixture = Fixture::redis().await;
-    let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
+async fn enqueue_on_hung_server_fails_within_5_s(backend: Backend) {
+    let server = backend.start();
+    let fixture = Fixture::on(&*server).await;
+    let shop = Shop::new(fixture.manager());
     let _held = hold(fixture.another_manager(), 7).await;
     server.pause();
     assert_unavailable(&shop, 7).await;
     server.resume();
-    // Redis handles this request after the failed call's, so a job from that call would be counted.
+    // The server handles this request after the failed call's, so a job from that call would be counted.
     let locks = fixture.builder().connect().await.unwrap();
     assert_eq!(counts(&locks).await, [0; 4]);
     assert_eq!(shop.started(), [""; 0]);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn enqueue_on_killed_server_fails_within_5_s() {
-    let mut server = RedisServer::start();
+async fn enqueue_on_killed_server_fails_within_5_s(backend: Backend) {
+    let mut server = backend.start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     server.kill();
@@ -190,10 +195,11 @@ async fn enqueue_on_killed_server_fails_within_5_s() {
     assert_eq!(counts(&locks).await, [0; 4]);
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn worker_continues_after_server_pause() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
+async fn worker_continues_after_server_pause(backend: Backend) {
+    let server = backend.start();
+    let fixture = Fixture::on(&*server).await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let first = shop.enqueue_retrying(7, "before", Action::Succeed).await;
     server.pause();
@@ -212,9 +218,10 @@ async fn worker_continues_after_server_pause() {
     worker.stop().await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn worker_started_during_outage_runs_jobs_afterwards() {
-    let mut server = RedisServer::start();
+async fn worker_started_during_outage_runs_jobs_afterwards(backend: Backend) {
+    let mut server = backend.start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     server.kill();

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, eventually};
+use lock_tests::{Backend, Fixture, Proxy, RedisServer, Server, TIMEOUT, Topology, eventually, on_each_server};
 
 use crate::functions::{ship, ship_short_delay, ship_short_hold};
 use crate::support::{
@@ -16,9 +16,9 @@ use crate::support::{
 const WINDOW: Duration = Duration::from_secs(2);
 
 /// Returns a server, its proxy, a manager behind the proxy, and a direct manager.
-async fn behind_proxy() -> (RedisServer, Proxy, LockManager, LockManager) {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
+async fn behind_proxy(backend: Backend) -> (Box<dyn Server>, Proxy, LockManager, LockManager) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
     let proxied = LockManager::connect(&proxy.url()).await.unwrap();
     let direct = LockManager::connect(&server.url()).await.unwrap();
     (server, proxy, proxied, direct)
@@ -32,9 +32,10 @@ async fn requests(proxy: &Proxy) -> usize {
     proxy.requests_with("") - before
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn idle_worker_sends_few_requests() {
-    let (_server, proxy, proxied, _) = behind_proxy().await;
+async fn idle_worker_sends_few_requests(backend: Backend) {
+    let (_server, proxy, proxied, _) = behind_proxy(backend).await;
     let worker = Shop::new(&proxied).work(&proxied);
     let requests = requests(&proxy).await;
     assert!(requests <= 6, "{requests} requests in {WINDOW:?}");
@@ -72,7 +73,9 @@ async fn job_polls_less_often_behind_one_holder_and_keeps_its_place() {
 
 #[tokio::test]
 async fn direct_call_reads_queue_once_and_writes_no_queue_key() {
-    let (server, proxy, proxied, _) = behind_proxy().await;
+    let server = RedisServer::start();
+    let proxy = Proxy::to(&server);
+    let proxied = LockManager::connect(&proxy.url()).await.unwrap();
     let shop = Shop::new(&proxied);
     ship(&shop, 7, "direct".into(), Action::Succeed).await.unwrap();
     let queue_keys = |key: &String| key.contains("{queue:");
@@ -103,9 +106,10 @@ async fn drained_queue_leaves_few_permanent_keys() {
     assert!(!keys.iter().any(|key| key.contains("order:")), "{keys:?}");
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn worker_at_full_concurrency_does_not_poll() {
-    let (_server, proxy, proxied, direct) = behind_proxy().await;
+async fn worker_at_full_concurrency_does_not_poll(backend: Backend) {
+    let (_server, proxy, proxied, direct) = behind_proxy(backend).await;
     let shop = Shop::new(&direct);
     for order in 0..20 {
         shop.enqueue_free(order, &format!("job {order}"), Action::Gate).await;
@@ -118,9 +122,10 @@ async fn worker_at_full_concurrency_does_not_poll() {
     worker.stop().await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn worker_backs_off_while_server_refuses_connections() {
-    let (_server, proxy, proxied, _) = behind_proxy().await;
+async fn worker_backs_off_while_server_refuses_connections(backend: Backend) {
+    let (_server, proxy, proxied, _) = behind_proxy(backend).await;
     let worker = Shop::new(&proxied).work(&proxied);
     proxy.refuse(true);
     proxy.cut();
@@ -132,9 +137,10 @@ async fn worker_backs_off_while_server_refuses_connections() {
     worker.stop().await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn workers_do_not_poll_for_unsupported_jobs() {
-    let (_server, proxy, proxied, direct) = behind_proxy().await;
+async fn workers_do_not_poll_for_unsupported_jobs(backend: Backend) {
+    let (_server, proxy, proxied, direct) = behind_proxy(backend).await;
     let shop = Shop::new(&direct);
     let workers = [(); 3].map(|()| WorkerTask::start(old_worker(&shop, &proxied)));
     for order in 0..20 {

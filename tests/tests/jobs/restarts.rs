@@ -1,17 +1,10 @@
-//! A server that is killed and restarts with all of its data (AOF) or with none.
+//! A server that is killed and restarts with all of its data or with none.
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{FailureReason, JobOutcome, Ticket};
-use lock_tests::{RedisServer, TIMEOUT, eventually};
+use lock_tests::{Backend, RedisServer, TIMEOUT, eventually, on_each_server};
 
 use crate::support::{Action, Shop, assert_exclusive, counts, fail, hold, key, until_dead, until_done, until_ended};
-
-/// Starts a server that persists every write before it replies.
-fn durable() -> RedisServer {
-    RedisServer::start_with(|config| {
-        config.set("appendonly", "yes").set("appendfsync", "always");
-    })
-}
 
 /// Waits until the job is done, and ignores errors meanwhile.
 async fn until_done_despite_outage(locks: &LockManager, ticket: Ticket) {
@@ -29,9 +22,10 @@ async fn connected(locks: &LockManager) {
     eventually("the server is back", TIMEOUT, async || queue.counts().await.is_ok()).await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn restart_with_aof_loses_no_job() {
-    let mut server = durable();
+async fn restart_of_durable_server_loses_no_job(backend: Backend) {
+    let mut server = backend.start_durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
@@ -80,9 +74,10 @@ async fn job_contents(locks: &LockManager, tickets: &[Ticket]) -> Vec<(String, S
     jobs
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn jobs_keep_order_across_server_restarts() {
-    let mut server = durable();
+async fn jobs_keep_order_across_server_restarts(backend: Backend) {
+    let mut server = backend.start_durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     let mut tickets = Vec::new();
@@ -115,9 +110,10 @@ async fn jobs_keep_order_across_server_restarts() {
     worker.stop().await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn job_running_during_restart_is_settled_and_runs_once() {
-    let mut server = durable();
+async fn job_running_during_restart_is_settled_and_runs_once(backend: Backend) {
+    let mut server = backend.start_durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     let ticket = shop.enqueue_retrying(7, "job", Action::Gate).await;
@@ -130,15 +126,16 @@ async fn job_running_during_restart_is_settled_and_runs_once() {
     worker.stop().await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn worker_runs_new_jobs_after_server_loses_all_data() {
-    let mut server = RedisServer::start();
+async fn worker_runs_new_jobs_after_server_loses_all_data(backend: Backend) {
+    let mut server = backend.start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
     let _held = hold(&locks, 1).await;
     let lost = shop.enqueue(1, "lost", Action::Succeed).await;
-    server.restart();
+    server.restart_empty();
     connected(&locks).await;
     assert_eq!(locks.queue().wait(lost).await.unwrap(), JobOutcome::Unknown);
     let ticket = shop.enqueue_retrying(7, "comes", Action::Succeed).await;

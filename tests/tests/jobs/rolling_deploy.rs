@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{FailureReason, JobOutcome, JobState, Ticket};
-use lock_tests::{Fixture, RedisServer, TIMEOUT, each_backend, eventually};
+use lock_tests::{Backend, Fixture, TIMEOUT, each_backend, eventually, on_each_server};
 
-use crate::child::{Child, enqueue_in_child};
+use crate::child::{Child, Servers};
 use crate::functions::{Ledger, bill, ship_parcels};
 use crate::payload::PAYLOADS;
 use crate::support::{
@@ -106,20 +106,21 @@ async fn backlog_of_unsupported_jobs_does_not_block_other_jobs() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn applications_sharing_namespace_run_their_own_jobs() {
-    let server = RedisServer::start();
-    let builder = LockManager::builder().url(server.url()).namespace("shared:");
+async fn applications_sharing_namespace_run_their_own_jobs(backend: Backend) {
+    let servers = Servers::start(backend);
+    let builder = LockManager::builder().url(servers.url()).namespace("shared:");
     let locks = builder.connect().await.unwrap();
     let shop = Shop::new(&locks);
     let ours = shop.work(&locks);
     // The functions of the other program are not linked into this one.
-    let theirs = enqueue_in_child(&server, "shared:", 1, &["one", "two", "three"]);
+    let theirs = servers.enqueue_in_child("shared:", 1, &["one", "two", "three"]);
     until_unsupported(&locks, 1).await;
     let job = get_job(&locks, theirs[0]).await;
     assert_eq!(job.cause(), Some(FailureReason::UnknownFunction));
     assert!(job.last_error().unwrap().contains("test_child::queue::deliver"));
-    let worker = Child::work(&server.url(), &server, "shared:");
+    let worker = Child::work(&servers.url(), &servers, "shared:");
     for ticket in theirs {
         until_done(&locks, ticket).await;
     }

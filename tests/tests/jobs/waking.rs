@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, TIMEOUT, each_backend, poll_until, spawn, until_waited_for};
+use lock_tests::common::LONG;
+use lock_tests::{Backend, Fixture, TIMEOUT, each_backend, on_each_server, poll_until, spawn, until_waited_for};
 use tokio::time::sleep;
 
 use crate::functions::{ship, ship_short_delay};
@@ -58,11 +59,12 @@ async fn job_runs_when_lock_expires_and_not_before() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn job_runs_when_foreign_lock_expires() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
-    server.cli(&["SET", "lock:order:7", "somebody-else", "NX", "PX", "1500"]);
+async fn job_runs_when_foreign_lock_expires(backend: Backend) {
+    let server = backend.start();
+    let fixture = Fixture::on(&*server).await;
+    server.add_foreign_holder("lock:order:7", ms(1_500));
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let worker = shop.work(locks);
     let ticket = shop.enqueue(7, "job", Action::Succeed).await;
@@ -71,17 +73,18 @@ async fn job_runs_when_foreign_lock_expires() {
     worker.stop().await;
 }
 
+/// PostgreSQL has no foreign clients, so each of its releases is announced.
 #[tokio::test]
 async fn job_runs_after_release_without_notification() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
-    server.cli(&["SET", "lock:order:7", "somebody-else", "NX", "PX", "60000"]);
+    let server = Backend::Redis.start();
+    let fixture = Fixture::on(&*server).await;
+    server.add_foreign_holder("lock:order:7", LONG);
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let worker = shop.work(locks);
     let outcome = ship_short_delay(&shop, 7, "job".into(), Action::Succeed).await.unwrap();
     until_waited_for(locks, &key(7)).await;
     // A foreign client releases the lock without a notification.
-    server.cli(&["DEL", "lock:order:7"]);
+    server.delete_lock("lock:order:7");
     until_done(locks, outcome.ticket().unwrap()).await;
     worker.stop().await;
 }
@@ -113,17 +116,18 @@ async fn release_racing_with_enqueue_is_never_missed() {
     .await;
 }
 
+#[on_each_server]
 #[tokio::test]
-async fn worker_is_woken_after_its_connections_are_killed() {
-    let fixture = Fixture::redis().await;
-    let server = fixture.server().unwrap();
+async fn worker_is_woken_after_its_connections_are_killed(backend: Backend) {
+    let server = backend.start();
+    let fixture = Fixture::on(&*server).await;
     let guard = hold(fixture.another_manager(), 7).await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let worker = shop.work(locks);
     let ticket = shop.enqueue(7, "job", Action::Succeed).await;
     // The second kill also hits clients that are just reconnecting.
     for _ in 0..2 {
-        server.cli(&["CLIENT", "KILL", "USER", "default"]);
+        server.cut_sessions();
     }
     guard.release().await.unwrap();
     until_done(locks, ticket).await;

@@ -139,22 +139,6 @@ async fn role_isolation_level_and_timeouts_do_not_affect_exclusion() {
 }
 
 #[tokio::test]
-async fn lost_reply_fails_no_call_and_leaves_no_lock() {
-    each_way(async |fixture| {
-        let database = fixture.database().unwrap();
-        let proxy = Proxy::to_port(database.port());
-        let locks = connect(&database.url_at(proxy.port())).await;
-        proxy.lose_reply_to("\"acquire\"");
-        let guard = hold(&locks, "a").await;
-        proxy.lose_reply_to(locks.inspect("a").await.unwrap().unwrap().token());
-        drop(guard);
-        drop(hold(fixture.manager(), "a").await);
-        eventually("both replies are lost", TIMEOUT, async || proxy.lost_replies() == 2).await;
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn locked_row_blocks_no_other_renewal() {
     each_way(async |fixture| {
         let locks = fixture.manager();

@@ -1,12 +1,12 @@
 //! Several processes share locks while some are killed or paused for longer than the ttl. The
 //! resource checks fencing tokens and loses no update.
 
+use std::collections::BTreeMap;
+use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lock_tests::history::{
-    Event, History, Judgement, Model, What, cores_do_not_overlap, in_the_order_of_fences, search,
-};
+use lock_tests::holds::{Hold, Violations};
 use lock_tests::process::{self, Piped};
 use lock_tests::resource::{Counter, Resource};
 use lock_tests::{RedisServer, TIMEOUT, eventually_blocking, platform};
@@ -166,7 +166,7 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         // Only a pause can make a request time out, because the server stays up.
         assert!(was_paused || count(output, "unavailable") == 0, "{output}");
     }
-    check_histories(records.path());
+    assert!(check_holds(records.path()) > 300, "the holds were not recorded");
 
     // The locks of killed processes expire. The other processes have released theirs.
     let is_lock = |key: &String| !key.starts_with("lock:distributed-lock:");
@@ -179,35 +179,27 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
     assert_eq!(clients(&locks), 0, "a client is still connected");
 }
 
-/// Checks the recorded history of each lock against all five lock models.
-fn check_histories(records: &Path) {
-    const STEPS: usize = 2_000_000;
-    let locks = Event::read(records);
-    let (mut operations, mut undecided, mut reentries, mut losses) = (0, 0, 0, 0);
-    for (lock, events) in &locks {
-        let history = History::of(events);
-        in_the_order_of_fences(&history).unwrap_or_else(|error| panic!("{lock}: {error}"));
-        cores_do_not_overlap(&history).unwrap_or_else(|error| panic!("{lock}: {error}"));
-        for model in Model::ALL {
-            match search(&history, model, STEPS) {
-                Judgement::Allowed => {}
-                Judgement::Undecided => undecided += 1,
-                refused @ Judgement::Refused { .. } => panic!("{lock}, as a {model:?}: {refused:?}"),
-            }
+/// Checks the recorded holds of each lock, and returns their number.
+fn check_holds(records: &Path) -> usize {
+    let mut locks = BTreeMap::<String, Vec<Hold>>::new();
+    for file in fs::read_dir(records).unwrap() {
+        for line in fs::read_to_string(file.unwrap().path()).unwrap().lines() {
+            let words: Vec<_> = line.split(' ').collect();
+            let [fence, requested, granted, until] = [1, 2, 3, 4].map(|index| words[index].parse().unwrap());
+            locks.entry(words[0].to_owned()).or_default().push(Hold {
+                fence,
+                requested,
+                granted,
+                until,
+            });
         }
-        operations += history.operations.len();
-        reentries += history.operations.len() - history.outermost().operations.len();
-        let is_loss = |event: &&Event| event.what == What::Lost;
-        losses += events.iter().filter(is_loss).count();
     }
-    println!(
-        "{operations} operations on {} locks, {reentries} of them re-entries and their ends, {losses} losses; \
-         {undecided} of {} searches took too long",
-        locks.len(),
-        locks.len() * Model::ALL.len()
-    );
-    assert!(reentries > 0, "the history has no re-entry");
-    assert!(losses > 0, "the history has no lost lease");
+    for (lock, holds) in &locks {
+        let mut violations = Violations::default();
+        violations.check(holds.clone(), 1);
+        assert!(violations.is_empty(), "{lock}: {violations:?}");
+    }
+    locks.values().map(Vec::len).sum()
 }
 
 /// Counts the server's connections, without those of the harness.

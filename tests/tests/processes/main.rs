@@ -10,5 +10,4 @@
 mod duplicate_path;
 mod exclusion;
 mod exits;
-mod interop;
 mod periodic;

@@ -14,7 +14,7 @@ const FUTURE: u64 = 4_000_000_000_000;
 
 /// Returns a manager with its own proxy in front of each server.
 async fn behind_proxies(group: &RedlockGroup, owner: &str) -> (LockManager, Vec<Proxy>) {
-    let proxies: Vec<_> = group.members.iter().map(Proxy::to).collect();
+    let proxies: Vec<_> = group.members.iter().map(|server| Proxy::to(server)).collect();
     let addresses: Vec<_> = proxies.iter().map(|to| format!("127.0.0.1:{}", to.port())).collect();
     let locks = manager(&format!("redlock://{}", addresses.join(",")), owner).await;
     // Connects and loads the scripts, so that each later step is one request.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockManager, current};
-use lock_tests::history::now;
+use lock_tests::platform::now;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

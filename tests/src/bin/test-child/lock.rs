@@ -1,13 +1,14 @@
 //! A process that connects, holds a lock, or updates counters under locks.
 
-use std::io::Read as _;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{Lease, LockError, LockManager, current};
-use lock_tests::history::{Recorder, What, now};
+use lock_runtime::{LockError, LockManager, current};
+use lock_tests::platform::now;
 use lock_tests::resource::Resource;
 
 /// The longest that a worker waits for a lock.
@@ -107,15 +108,17 @@ struct Count {
 struct Work<'a> {
     manager: LockManager,
     resource: &'a str,
-    /// The folder for the tasks' histories.
+    /// The folder for the tasks' records.
     records: &'a Path,
 }
 
-/// One task of `work`, which is one client in the history.
+/// One task of `work`.
 struct Worker {
     manager: LockManager,
     resource: Resource,
-    recorder: Recorder,
+    /// Gets the line `LOCK FENCE REQUESTED GRANTED UNTIL` for each hold. It has no buffer, because
+    /// the process may be killed.
+    record: File,
 }
 
 impl Work<'_> {
@@ -130,7 +133,7 @@ impl Work<'_> {
             let mut worker = Worker {
                 manager: self.manager.clone(),
                 resource: Resource::connect(self.resource),
-                recorder: Recorder::new(self.records, &format!("{}:{number}", std::process::id())),
+                record: File::create_new(self.records.join(format!("{}:{number}", std::process::id()))).unwrap(),
             };
             workers.spawn(async move {
                 let mut round = number;
@@ -163,51 +166,31 @@ impl Work<'_> {
 }
 
 impl Worker {
-    /// Increments the counter under its lock, and records the operations.
+    /// Increments the counter under its lock, and records the hold.
     async fn hold(&mut self, counter: &str, reenters: bool) -> Result<bool, LockError> {
-        let manager = self.manager.clone();
-        self.recorder.record(counter, What::Acquire);
-        let mut got_it = false;
+        let (manager, requested) = (self.manager.clone(), now());
         let body = async {
-            self.recorder.record(counter, What::Acquired(current_fence()));
-            got_it = true;
+            let (lease, granted) = (current().expect("inside a body"), now());
+            let was_held = lease.is_held();
             if reenters {
-                self.reenter(&manager, counter).await?;
+                let inner = manager.lock(counter).reentrant().run(async { current_fence() });
+                assert_eq!(inner.await?, current_fence());
             }
             let counted = count_up(&mut self.resource, counter);
-            self.releases(counter);
+            // Read each time before its check, so that the lease was valid at that time.
+            let ended = now();
+            let until = if lease.is_held() { ended } else { granted + 1 };
+            if was_held {
+                let line = format!(
+                    "{counter} {} {requested} {granted} {until}
+",
+                    lease.fence()
+                );
+                self.record.write_all(line.as_bytes()).unwrap();
+            }
             Ok(counted)
         };
-        let result = manager.lock(counter).wait(WAIT).run(body).await.and_then(|inner| inner);
-        let seen = match &result {
-            Ok(_) => What::Released,
-            // The body has started, so any error means that the lease is lost.
-            Err(_) if got_it => What::Lost,
-            Err(error) if error.is_conflict() => What::NotAcquired,
-            Err(_) => What::AcquireUnknown,
-        };
-        self.recorder.record(counter, seen);
-        result
-    }
-
-    async fn reenter(&mut self, manager: &LockManager, counter: &str) -> Result<(), LockError> {
-        self.recorder.record(counter, What::Acquire);
-        let body = async {
-            self.recorder.record(counter, What::Acquired(current_fence()));
-            self.releases(counter);
-        };
-        manager.lock(counter).reentrant().run(body).await?;
-        self.recorder.record(counter, What::Released);
-        Ok(())
-    }
-
-    /// Records the start of the release if the lease is still valid. Otherwise the call fails, and
-    /// the caller records the loss.
-    fn releases(&mut self, counter: &str) {
-        let time = now();
-        if current().as_ref().is_some_and(Lease::is_held) {
-            self.recorder.record_at(time, counter, What::Release);
-        }
+        manager.lock(counter).wait(WAIT).run(body).await?
     }
 }
 

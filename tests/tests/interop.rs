@@ -1,15 +1,19 @@
 //! Other clients that use the lock pattern from the Redis documentation. With an empty namespace,
 //! their locks and ours exclude each other.
 
-use std::ffi::OsString;
-use std::process::{Command, Stdio};
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a test that cannot go on fails, and says why"
+)]
+
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::process::{self, find_program};
-use lock_tests::{RedisServer, SOON, TIMEOUT, eventually};
+use lock_tests::common::LONG;
+use lock_tests::{RedisServer, SOON, TIMEOUT, eventually, process};
 
-const LONG: Duration = Duration::from_secs(600);
+const INSTALL: &str = "`cargo xtask ci --only interop` installs the other clients, and runs these tests";
 
 async fn without_namespace() -> (RedisServer, LockManager) {
     let server = RedisServer::start();
@@ -87,92 +91,51 @@ async fn plain_lock_without_ttl_excludes_us() {
     assert_eq!(holder.remaining(), Duration::MAX);
 }
 
-/// Returns `$LOCK_TESTS_PYTHON` or the `python3` on the `PATH`, if it has redis-py.
-fn python() -> Option<OsString> {
-    let python = std::env::var_os("LOCK_TESTS_PYTHON").or_else(|| find_program("python3").map(OsString::from));
-    let Some(python) = python else {
-        println!("skipped: no python3; install it, and redis-py (pip install redis)");
-        return None;
-    };
-    let mut import = Command::new(&python);
-    import
-        .args(["-c", "import redis.lock"])
-        .stdin(Stdio::null())
-        .stderr(Stdio::null());
-    if import.status().is_ok_and(|status| status.success()) {
-        return Some(python);
-    }
-    println!(
-        "skipped: {} has no redis-py; pip install redis, or name a Python that has it in LOCK_TESTS_PYTHON",
-        python.display()
-    );
-    None
+fn output(program: &str, arguments: [&str; 2]) -> String {
+    let output = process::command(program).args(arguments).output().expect(INSTALL);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}\n{INSTALL}");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 /// Runs `script` with `client` connected to `server`, and returns its output.
-fn redis_py(python: &OsString, server: &RedisServer, script: &str) -> String {
+fn redis_py(server: &RedisServer, script: &str) -> String {
     let script = format!(
         "import redis\nfrom redis.lock import Lock\n\
          client = redis.Redis(host='127.0.0.1', port={})\n{script}",
         server.port()
     );
-    let mut command = process::command(python);
-    let output = command.args(["-c", &script]).stdin(Stdio::null()).output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{errors}");
-    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    output("python3", ["-c", &script])
 }
 
 const ACQUIRE: &str = "print(Lock(client, 'order:42', timeout=60).acquire(blocking=False))";
 
 #[tokio::test]
 async fn redis_py_can_neither_acquire_nor_release_our_lock() {
-    let Some(python) = python() else { return };
     let (server, manager) = without_namespace().await;
     let guard = manager.lock("order:42").acquire().await.unwrap();
-    assert_eq!(redis_py(&python, &server, ACQUIRE), "False");
+    assert_eq!(redis_py(&server, ACQUIRE), "False");
     let script = "lock = Lock(client, 'order:42', timeout=60)\nlock.local.token = b'theirs'\n\
         try:\n    lock.release()\n    print('released')\nexcept redis.exceptions.LockError:\n    print('refused')";
-    assert_eq!(redis_py(&python, &server, script), "refused");
+    assert_eq!(redis_py(&server, script), "refused");
     assert!(server.exists("order:42"));
     guard.release().await.unwrap();
-    assert_eq!(redis_py(&python, &server, ACQUIRE), "True");
+    assert_eq!(redis_py(&server, ACQUIRE), "True");
 }
 
 #[tokio::test]
 async fn redis_py_excludes_us_until_it_releases() {
-    let Some(python) = python() else { return };
     let (server, manager) = without_namespace().await;
     let script = "lock = Lock(client, 'order:42', timeout=60)\nprint(lock.acquire(blocking=False))\nlock.release()";
-    assert_eq!(redis_py(&python, &server, script), "True");
+    assert_eq!(redis_py(&server, script), "True");
     let guard = manager.lock("order:42").try_acquire().await.unwrap();
     guard.expect("the lock is free").release().await.unwrap();
-    assert_eq!(redis_py(&python, &server, ACQUIRE), "True");
+    assert_eq!(redis_py(&server, ACQUIRE), "True");
     assert!(manager.lock("order:42").try_acquire().await.unwrap().is_none());
 }
 
-/// Returns Node.js, if it finds node-redlock and ioredis through `NODE_PATH`.
-fn node() -> Option<OsString> {
-    let Some(node) = find_program("node") else {
-        println!("skipped: no node; install it, and node-redlock (npm install redlock@5.0.0-beta.2 ioredis)");
-        return None;
-    };
-    let mut require = Command::new(&node);
-    require
-        .args(["-e", "require('redlock'); require('ioredis')"])
-        .stdin(Stdio::null())
-        .stderr(Stdio::null());
-    if require.status().is_ok_and(|status| status.success()) {
-        return Some(node.into());
-    }
-    println!(
-        "skipped: node has no node-redlock; npm install redlock@5.0.0-beta.2 ioredis, and name the folder in NODE_PATH"
-    );
-    None
-}
-
 /// Runs `script` with a `redlock` for `server` that does not retry, and returns its output.
-fn node_redlock(node: &OsString, server: &RedisServer, script: &str) -> String {
+fn node_redlock(server: &RedisServer, script: &str) -> String {
     let script = format!(
         "const Redis = require('ioredis').default ?? require('ioredis');\n\
          const Redlock = require('redlock').default ?? require('redlock');\n\
@@ -181,42 +144,35 @@ fn node_redlock(node: &OsString, server: &RedisServer, script: &str) -> String {
          (async () => {{ {script} }})().then(output => {{ console.log(output); process.exit(0); }});",
         server.port()
     );
-    let mut command = process::command(node);
-    let output = command.args(["-e", &script]).stdin(Stdio::null()).output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{errors}");
-    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    output("node", ["-e", &script])
 }
 
 const LOCK: &str = "return redlock.acquire(key, 60000).then(() => 'locked', () => 'refused');";
 
 #[tokio::test]
 async fn node_redlock_cannot_acquire_until_we_release() {
-    let Some(node) = node() else { return };
     let (server, manager) = without_namespace().await;
     let guard = manager.lock("order:42").acquire().await.unwrap();
-    assert_eq!(node_redlock(&node, &server, LOCK), "refused");
+    assert_eq!(node_redlock(&server, LOCK), "refused");
     guard.lease().ensure_held().unwrap();
     guard.release().await.unwrap();
-    assert_eq!(node_redlock(&node, &server, LOCK), "locked");
+    assert_eq!(node_redlock(&server, LOCK), "locked");
 }
 
 #[tokio::test]
 async fn node_redlock_excludes_us_until_it_releases() {
-    let Some(node) = node() else { return };
     let (server, manager) = without_namespace().await;
-    assert_eq!(node_redlock(&node, &server, LOCK), "locked");
+    assert_eq!(node_redlock(&server, LOCK), "locked");
     assert!(manager.lock("order:42").try_acquire().await.unwrap().is_none());
     server.cli(&["DEL", "order:42"]);
     let script = "const lock = await redlock.acquire(key, 60000); await lock.release(); return 'released';";
-    assert_eq!(node_redlock(&node, &server, script), "released");
+    assert_eq!(node_redlock(&server, script), "released");
     let guard = manager.lock("order:42").try_acquire().await.unwrap();
     assert!(guard.is_some(), "the lock is free");
 }
 
 #[tokio::test]
 async fn node_redlock_neither_extends_nor_releases_our_lock() {
-    let Some(node) = node() else { return };
     let (server, manager) = without_namespace().await;
     let guard = manager.lock("order:42").ttl(LONG).acquire().await.unwrap();
     // node-redlock can only extend or release a lock object. So acquire another key, and point that
@@ -226,7 +182,7 @@ async fn node_redlock_neither_extends_nor_releases_our_lock() {
         await held.extend(600000).catch(() => refused.push('extend'));\n\
         await held.release().catch(() => refused.push('release'));\n\
         return refused.join();";
-    let refused = node_redlock(&node, &server, held);
+    let refused = node_redlock(&server, held);
     assert!(refused.contains("extend"), "{refused}");
     guard.lease().ensure_held().unwrap();
     assert!(server.exists("order:42"));
