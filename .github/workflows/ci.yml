@@ -32,12 +32,12 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
-      # Installs the Kubernetes API server.
+      # Installs the Kubernetes API server, and the oldest Rust that we support.
       - uses: mamba-org/setup-micromamba@v2
       - if: github.event_name != 'workflow_dispatch'
         run: cargo xtask ci
       - if: github.event_name == 'workflow_dispatch'
-        run: rustup toolchain install 1.88 --profile minimal && cargo xtask ci --thorough
+        run: cargo xtask ci --thorough
 
   macos:
     runs-on: macos-15

@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
 use crate::{
-    accounts, bench, changes, dependencies, etcd, fault_runs, kubernetes, mysql, packages, readme, release, test,
+    accounts, bench, changes, dependencies, etcd, fault_runs, kubernetes, mysql, packages, readme, release, servers,
+    test,
 };
 
 /// The minimum supported Rust version.
@@ -47,6 +48,21 @@ const SIMULATED: &[&str] = &[
     "lock-runtime/src/backend/redis",
     "lock-runtime/src/backend/cleanup.rs",
     "lock-runtime/src/backend/release_retries.rs",
+];
+
+/// The tests that run on each server, and all that they use on PostgreSQL.
+const ON_POSTGRES: &[&str] = &[
+    "Cargo.lock",
+    "lock-macros/src",
+    "lock-runtime/src",
+    ":!lock-runtime/src/backend/redis",
+    ":!lock-runtime/src/guide",
+    "tests/macros",
+    "tests/postgres-server",
+    "tests/src",
+    "tests/tests/contention",
+    "tests/tests/faults",
+    "tests/tests/jobs",
 ];
 
 /// The payment service, its clients, and the library code that it uses.
@@ -109,10 +125,16 @@ const STEPS: &[Step] = &[
     ("without features", When::Always, |shell| clippy_with(shell, "")),
     ("PostgreSQL alone", When::Always, postgres_alone),
     ("documentation", When::Always, documentation),
-    ("test", When::Always, test::run),
+    ("test", When::Always, |shell| test::run(shell, test::WORKSPACE)),
     ("other suites", When::Always, test::other_suites),
-    ("programs", When::Always, test::programs),
+    ("interop", When::Always, test::interop),
     ("compile-fail", When::Always, test::compile_fail),
+    ("plain cargo", When::Always, test::plain_cargo),
+    (
+        "faults on PostgreSQL",
+        When::Changed(ON_POSTGRES),
+        test::faults_on_postgres,
+    ),
     ("newest dependencies", When::Changed(MANIFESTS), dependencies::newest),
     ("oldest dependencies", When::Changed(MANIFESTS), dependencies::oldest),
     ("models", When::Changed(&["tests/models"]), models),
@@ -234,11 +256,10 @@ fn clippy(shell: &Shell) -> Result<()> {
         "--locked",
         "--workspace",
         "--exclude=lock-kubernetes",
-        "--exclude=lock-etcd",
         "--exclude=lock-mysql",
         "--all-targets",
-        "--test",
-        "ui",
+        "--test=ui",
+        "--test=interop",
         "--",
         "-D",
         "warnings",
@@ -257,7 +278,7 @@ pub(crate) fn lint_package(shell: &Shell, package: &str) -> Result<()> {
     shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// Runs clippy with combinations of features that the tests do not build.
+/// Checks combinations of features that the other steps do not build.
 fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "macros,queue,tls-ring")?;
     clippy_with(shell, "macros,redis")?;
@@ -269,6 +290,7 @@ fn feature_sets(shell: &Shell) -> Result<()> {
     shell.run(
         &mut shell.cargo("clippy --package lock-cli --features mysql --bins --test=mysql -- -D warnings".split(' ')),
     )?;
+    shell.run(&mut shell.cargo(["test", "--package", "lock-runtime"]))?;
     shell.run(&mut shell.cargo("test --doc --package lock-runtime --features sqlx -- sqlx Tied".split(' ')))
 }
 
@@ -288,7 +310,6 @@ fn documentation(shell: &Shell) -> Result<()> {
         "doc",
         "--workspace",
         "--exclude=lock-kubernetes",
-        "--exclude=lock-etcd",
         "--exclude=lock-mysql",
         "--no-deps",
     ]);
@@ -298,7 +319,6 @@ fn documentation(shell: &Shell) -> Result<()> {
 
 /// Checks the links in the documentation of the binaries.
 fn programs_documentation(shell: &Shell) -> Result<()> {
-    etcd::provide_protoc(shell)?;
     let mut command = shell.cargo(["doc", "--workspace", "--no-deps"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
@@ -327,28 +347,22 @@ fn soak(shell: &Shell) -> Result<()> {
     shell.run(&mut shell.cargo(arguments.split(' ')))
 }
 
-/// Builds with the minimum supported Rust version, if it is installed. Otherwise only clippy and
-/// the tidy tests check that version.
+/// Builds with the minimum supported Rust version, which it installs from conda-forge.
 fn oldest_toolchain(shell: &Shell) -> Result<()> {
-    let rustup = |arguments: &[&str]| {
-        let mut command = shell.command("rustup");
-        // Otherwise rustup would install a missing toolchain.
-        command
-            .env("RUSTUP_AUTO_INSTALL", "0")
-            .args(["run", OLDEST])
-            .args(arguments);
-        command
-    };
-    if !shell.succeeds(&mut rustup(&["rustc", "--version"])) {
-        println!("skipped: Rust {OLDEST} is not installed (`rustup toolchain install {OLDEST} --profile minimal`)");
-        return Ok(());
+    let toolchain = shell.target().join(format!("rust-{OLDEST}"));
+    if !toolchain.join("bin/rustc").exists() {
+        servers::from_conda_forge(shell, &[&format!("rust={OLDEST}")], &toolchain)?;
     }
-    let mut command = rustup(&["cargo", "check", "--workspace", "--exclude=lock-mysql"]);
-    // Use a separate target directory, so that the two compilers do not invalidate each other's output.
-    command.env("CARGO_TARGET_DIR", shell.target().join("oldest"));
-    // These variables would select the current toolchain.
-    for name in ["CARGO", "RUSTC", "RUSTDOC", "RUSTUP_TOOLCHAIN"] {
-        command.env_remove(name);
+    etcd::provide_protoc(shell)?;
+    for packages in [
+        "--workspace --exclude=lock-mysql",
+        "--manifest-path=lock-etcd/Cargo.toml",
+    ] {
+        let mut command = shell.command(toolchain.join("bin/cargo"));
+        command.arg("check").args(packages.split(' '));
+        // Use a separate target directory, so that the two compilers do not invalidate each other's output.
+        command.env("CARGO_TARGET_DIR", shell.target().join("oldest"));
+        shell.run(command.env("RUSTC", toolchain.join("bin/rustc")).env_remove("CARGO"))?;
     }
-    shell.run(&mut command)
+    Ok(())
 }

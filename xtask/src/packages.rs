@@ -20,6 +20,8 @@ pub(crate) const OPENSSL: &[Program] = &[("openssl", "openssl")];
 pub(crate) const BROWSER: &[Program] = &[("chromium", "chromium"), ("chromedriver", "chromium-driver")];
 /// For the alert rules in `examples/monitoring`.
 pub(crate) const PROMETHEUS: &[Program] = &[("prometheus", "prometheus")];
+/// Install the Redis clients of other languages.
+pub(crate) const PIP_AND_NPM: &[Program] = &[("pip3", "python3-pip"), ("npm", "npm")];
 /// Shifts the clock of a process.
 pub(crate) const FAKETIME: &[Program] = &[("faketime", "faketime")];
 /// `mariadb-install-db` needs `my_print_defaults`.

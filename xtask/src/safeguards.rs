@@ -6,10 +6,10 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::accounts;
 use crate::packages::{self, OPENSSL, PGBOUNCER, PGPOOL, POSTGRES, REDIS};
 use crate::readme::copy_repository;
 use crate::shell::Shell;
-use crate::{accounts, test};
 
 /// Its head describes its format.
 const LIST: &str = include_str!("../../tests/safeguards.txt");
@@ -72,8 +72,8 @@ impl Safeguard {
             command.current_dir(copy);
             match (self.suite, self.suite.strip_prefix("accounts/")) {
                 (_, Some(suite)) => command.args(["--test", suite]).current_dir(copy.join(accounts::FOLDER)),
-                ("unit", _) => command.args(test::LIBRARY).arg("--lib"),
-                (suite, _) => command.args(test::LIBRARY).args(["--test", suite]),
+                ("unit", _) => command.args(["--package=lock-runtime", "--features=__all_tests", "--lib"]),
+                (suite, _) => command.args(["--package=lock-tests", "--test", suite]),
             };
             command
         };

@@ -1,33 +1,27 @@
 //! `cargo xtask test`, and the steps of `cargo xtask ci` that run the other tests.
 
-use std::fs;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use lock_test_postgres::SharedServer;
 
-use crate::packages::{self, BROWSER, OPENSSL, PGBOUNCER, POSTGRES, PROMETHEUS, REDIS};
+use crate::packages::{self, BROWSER, OPENSSL, PGBOUNCER, PIP_AND_NPM, POSTGRES, PROMETHEUS, REDIS};
 use crate::servers::{self, Kind};
 use crate::shell::Shell;
 
-/// The library and its test suites. Always select them together, because another selection changes
-/// the features of their dependencies and causes a rebuild.
+/// The library and its test suites, for `cargo xtask test`.
 pub(crate) const LIBRARY: &[&str] = &[
     "--package=lock-macros",
     "--package=lock-runtime",
     "--package=lock-tests",
 ];
 
-/// The CLI, the examples, the simulation and the chaos tests. The models and the three stores are
-/// steps of their own.
-const PROGRAMS: &[&str] = &[
+/// The packages of all steps of `cargo xtask ci` here. Another selection would change the features
+/// of their dependencies, and cause a rebuild. The models and the stores are steps of their own.
+pub(crate) const WORKSPACE: &[&str] = &[
     "--workspace",
-    "--exclude=lock-macros",
-    "--exclude=lock-runtime",
-    "--exclude=lock-tests",
     "--exclude=lock-models",
     "--exclude=lock-kubernetes",
-    "--exclude=lock-etcd",
     "--exclude=lock-mysql",
 ];
 
@@ -37,14 +31,22 @@ const MAIN_SUITES: [&str; 2] = ["behaviour", "shapes"];
 /// The suites that run on every backend.
 const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "jobs", "faults"];
 
-/// The tests mostly wait, for a ttl or for a server. `.cargo/nextest.toml` has the same number.
+/// The ends of the names that `#[on_each_server]` gives to its two tests.
+const ON_REDIS: &str = "::on_redis";
+const ON_POSTGRES: &str = "::on_postgres";
+
+/// The other clients of the suite `interop`.
+const REDIS_PY: &str = "redis==6.4.0";
+const NODE_REDLOCK: [&str; 2] = ["redlock@5.0.0-beta.2", "ioredis@5.8.2"];
+
+/// The tests mostly wait, for a ttl or for a server. `.config/nextest.toml` has the same number.
 const THREADS: &str = "12";
 
-/// Runs the library's unit tests, its main suites and its doctests.
+/// Runs the main suites, and the unit tests and doctests of `packages`.
 ///
 /// # Errors
 /// When a server is missing, or a test fails.
-pub(crate) fn run(shell: &Shell) -> Result<()> {
+pub(crate) fn run(shell: &Shell, packages: &[&str]) -> Result<()> {
     let missing = packages::missing(shell, &[REDIS, POSTGRES].concat());
     println!("cargo xtask test: unit tests, doctests, and the API in process, on Redis and on PostgreSQL");
     println!("  `cargo xtask ci` runs all other tests too");
@@ -52,63 +54,104 @@ pub(crate) fn run(shell: &Shell) -> Result<()> {
     missing.provide(shell)?;
     let mut targets = Vec::from(MAIN_SUITES.map(|suite| format!("--test={suite}")));
     targets.push("--lib".to_owned());
-    let tests = run_targets(shell, LIBRARY, &targets);
-    tests.and(shell.run(cargo_test(shell, LIBRARY).arg("--doc")))
+    let tests = with_postgres(shell, test_runner(shell, packages).args(targets));
+    tests.and(shell.run(cargo_test(shell, packages).arg("--doc")))
 }
 
-/// Runs the suites in `tests/tests` that [`run`] leaves out.
+/// Runs Cargo's own commands as they run on a machine without servers and without `protoc`.
+///
+/// # Errors
+/// When one of them fails.
+pub(crate) fn plain_cargo(shell: &Shell) -> Result<()> {
+    let missing = ["PROTOC", "REDIS_SERVER", "LOCK_TESTS_POSTGRES_TEMPLATE"].map(|name| (name, "/not/installed"));
+    shell.run(shell.cargo(["check", "--workspace"]).envs(missing))?;
+    shell.run(shell.cargo(["test"]).envs(missing))
+}
+
+/// Runs the tests that [`run`] and [`faults_on_postgres`] leave out. They include the CLI, the
+/// examples, and short runs of the simulation and of chaos.
 ///
 /// # Errors
 /// When a program is missing, or a test fails.
 pub(crate) fn other_suites(shell: &Shell) -> Result<()> {
-    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
-    let mut targets = Vec::new();
-    for entry in fs::read_dir(shell.root().join("tests/tests")).context("cannot read tests/tests")? {
-        let path = entry?.path();
-        let suite = path.file_stem().unwrap_or_default().to_string_lossy();
-        if !MAIN_SUITES.contains(&&*suite) && !suite.starts_with('.') {
-            targets.push(format!("--test={suite}"));
-        }
+    let programs = [REDIS, POSTGRES, PGBOUNCER, OPENSSL, BROWSER, PROMETHEUS];
+    packages::missing(shell, &programs.concat()).provide(shell)?;
+    let mut command = test_runner(shell, WORKSPACE);
+    // `cargo test` cannot leave out a target, so it repeats those of `run`.
+    if has_nextest(shell) {
+        let main_suites = MAIN_SUITES.map(|suite| format!("binary_id(lock-tests::{suite})"));
+        command.arg(format!(
+            "--filterset=not (kind(lib) | kind(proc-macro) | {})",
+            main_suites.join(" | ")
+        ));
     }
-    run_targets(shell, LIBRARY, &targets)
+    with_postgres(shell, command.args(["--", "--skip", ON_POSTGRES]))
 }
 
-/// Runs the tests of the CLI and the examples, and short runs of the simulation and of chaos.
+/// Runs PostgreSQL's half of the tests that break a server of their own.
 ///
 /// # Errors
-/// When a program is missing, or a test fails.
-pub(crate) fn programs(shell: &Shell) -> Result<()> {
-    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, BROWSER, PROMETHEUS].concat()).provide(shell)?;
-    let tests = run_targets(shell, PROGRAMS, &[]);
-    tests.and(shell.run(cargo_test(shell, PROGRAMS).arg("--doc")))
+/// When a server is missing, or a test fails.
+pub(crate) fn faults_on_postgres(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[REDIS, POSTGRES].concat()).provide(shell)?;
+    with_postgres(shell, test_runner(shell, WORKSPACE).args(["--", ON_POSTGRES]))
+}
+
+/// Installs redis-py and node-redlock into the target directory, and runs the tests against them.
+///
+/// # Errors
+/// When an installation or a test fails.
+pub(crate) fn interop(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[REDIS, PIP_AND_NPM].concat()).provide(shell)?;
+    let clients = shell.target().join("clients");
+    let mut pip = shell.command("pip3");
+    shell.run(
+        pip.args(["install", "--quiet", "--upgrade", REDIS_PY, "--target"])
+            .arg(clients.join("python")),
+    )?;
+    let mut npm = shell.command("npm");
+    npm.args(["install", "--silent", "--ignore-scripts"]).args(NODE_REDLOCK);
+    shell.run(npm.arg("--prefix").arg(&clients))?;
+    let mut command = cargo_test(shell, WORKSPACE);
+    command.env("PYTHONPATH", clients.join("python"));
+    command.env("NODE_PATH", clients.join("node_modules"));
+    shell.run(command.args(["--test", "interop"]))
 }
 
 /// Uses cargo-nextest if it is installed, because that runs the suites at the same time.
-fn run_targets(shell: &Shell, packages: &[&str], targets: &[String]) -> Result<()> {
-    let mut command = cargo_test(shell, packages);
-    if shell.succeeds(&mut shell.cargo(["nextest", "--version"])) {
-        command = shell.cargo(["nextest", "run", "--config-file", ".cargo/nextest.toml"]);
-        // Otherwise nextest spawns an extra process for each test, only to handle Ctrl-Z.
-        command.env("NEXTEST_DOUBLE_SPAWN", "0").args(packages);
+fn test_runner(shell: &Shell, packages: &[&str]) -> Command {
+    if !has_nextest(shell) {
+        return cargo_test(shell, packages);
     }
-    let postgres = SharedServer::start();
-    shell.run(command.args(targets).envs(postgres.environment()))
+    let mut command = shell.cargo(["nextest", "run"]);
+    // Otherwise nextest spawns an extra process for each test, only to handle Ctrl-Z.
+    command.env("NEXTEST_DOUBLE_SPAWN", "0").args(packages);
+    command
 }
 
-/// Runs the compile-fail tests, with the libraries that [`programs`] has built.
+fn has_nextest(shell: &Shell) -> bool {
+    shell.succeeds(&mut shell.cargo(["nextest", "--version"]))
+}
+
+fn with_postgres(shell: &Shell, command: &mut Command) -> Result<()> {
+    let postgres = SharedServer::start();
+    shell.run(command.envs(postgres.environment()))
+}
+
+/// Runs the compile-fail tests, with the libraries that [`other_suites`] has built.
 ///
 /// # Errors
 /// When a compiler message differs from the expected one.
 pub(crate) fn compile_fail(shell: &Shell) -> Result<()> {
-    shell.run(cargo_test(shell, PROGRAMS).args(["--test", "ui"]))
+    shell.run(cargo_test(shell, WORKSPACE).args(["--test", "ui"]))
 }
 
-/// Builds what [`programs`] runs.
+/// Builds what [`other_suites`] runs.
 ///
 /// # Errors
 /// When the build fails.
 pub(crate) fn build(shell: &Shell) -> Result<()> {
-    shell.run(cargo_test(shell, PROGRAMS).args(["--no-run", "--quiet"]))
+    shell.run(cargo_test(shell, WORKSPACE).args(["--no-run", "--quiet"]))
 }
 
 /// Runs the server-dependent tests on the server `name`, one of `servers::names()`.
@@ -117,15 +160,17 @@ pub(crate) fn build(shell: &Shell) -> Result<()> {
 /// When the server cannot be downloaded, or a test fails.
 pub(crate) fn run_on(shell: &Shell, name: &str) -> Result<()> {
     let server = servers::provide(shell, name)?;
-    let mut command = match server.kind {
-        Kind::Redis => backend_suites(shell, "redis")?,
+    let (mut command, other_server) = match server.kind {
+        Kind::Redis => (backend_suites(shell, "redis")?, ON_POSTGRES),
         Kind::Postgres => {
             let mut command = backend_suites(shell, "postgres")?;
             command.args(["--test", "postgres"]);
-            command
+            (command, ON_REDIS)
         }
     };
-    command.env(server.kind.variable(), server.path).arg("--");
+    command
+        .env(server.kind.variable(), server.path)
+        .args(["--", "--skip", other_server]);
     shell.run(command.args(server.lacks.iter().flat_map(|test| ["--skip", test])))
 }
 
@@ -134,7 +179,7 @@ pub(crate) fn run_on(shell: &Shell, name: &str) -> Result<()> {
 /// # Errors
 /// When a program is missing, or anything fails.
 pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
-    shell.run(&mut backend_suites(shell, "pgbouncer")?)
+    shell.run(backend_suites(shell, "pgbouncer")?.args(["--", "--skip", ON_REDIS, "--skip", ON_POSTGRES]))
 }
 
 /// Runs the TLS tests with AWS-LC instead of ring.
@@ -143,7 +188,7 @@ pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
 /// When a program is missing, or anything fails.
 pub(crate) fn with_aws_lc(shell: &Shell) -> Result<()> {
     packages::missing(shell, REDIS).provide(shell)?;
-    let mut command = cargo_test(shell, LIBRARY);
+    let mut command = cargo_test(shell, WORKSPACE);
     command.args([
         "--features",
         "lock-runtime/tls-aws-lc-rs",
@@ -159,7 +204,7 @@ pub(crate) fn with_aws_lc(shell: &Shell) -> Result<()> {
 fn backend_suites(shell: &Shell, backend: &str) -> Result<Command> {
     // Some tests in these suites start a specific server, whatever `backend` is.
     packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
-    let mut command = cargo_test(shell, LIBRARY);
+    let mut command = cargo_test(shell, WORKSPACE);
     command.args(BACKEND_SUITES.iter().flat_map(|suite| ["--test", suite]));
     command.env("LOCK_TESTS_BACKENDS", backend);
     Ok(command)
