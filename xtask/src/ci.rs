@@ -246,7 +246,10 @@ fn line(name: &str, took: Duration, result: &Result<()>) -> String {
 fn format(shell: &Shell) -> Result<()> {
     shell
         .run(&mut shell.cargo(["fmt", "--all", "--check"]))
-        .context("`cargo fmt --all` puts it right")
+        .context("`cargo fmt --all` puts it right")?;
+    shell
+        .run(&mut etcd::cargo(shell, "fmt --check"))
+        .context("`cargo fmt` in lock-etcd puts it right")
 }
 
 /// Runs clippy. `--locked` also checks that Cargo.lock matches the manifests.

@@ -116,7 +116,6 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
 /// When clippy or rustdoc reports a warning, or a test fails.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     provide(shell)?;
-    shell.run(&mut cargo(shell, "fmt --check"))?;
     shell.run(&mut cargo(
         shell,
         "clippy --locked --all-targets --test=* -- -D warnings",

@@ -97,7 +97,8 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     };
     let test = |(server, suites): &(PathBuf, &str)| {
         let arguments = format!("test {PACKAGES} --test=server {suites} -- --test-threads=4");
-        shell.run(&mut cargo(server, &arguments))
+        let skipped = server.ends_with(MARIADB).then_some("--skip=_not_on_mariadb");
+        shell.run(cargo(server, &arguments).args(skipped))
     };
     // The tests mostly wait, so the servers are tested at the same time.
     thread::scope(|scope| {

@@ -179,7 +179,10 @@ pub(crate) fn run_on(shell: &Shell, name: &str) -> Result<()> {
 /// # Errors
 /// When a program is missing, or anything fails.
 pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
-    shell.run(backend_suites(shell, "pgbouncer")?.args(["--", "--skip", ON_REDIS, "--skip", ON_POSTGRES]))
+    // The last needs notifications, which a pooler does not pass on.
+    let skipped = [ON_REDIS, ON_POSTGRES, "standby_takes_over_from_behind_dead_standby"];
+    let mut command = backend_suites(shell, "pgbouncer")?;
+    shell.run(command.arg("--").args(skipped.iter().flat_map(|test| ["--skip", test])))
 }
 
 /// Runs the TLS tests with AWS-LC instead of ring.

@@ -98,12 +98,10 @@ async fn unsafe_logging_is_reported() {
     );
 }
 
+/// MariaDB has no Group Replication.
 #[tokio::test]
-async fn group_with_several_primaries_is_refused() {
+async fn group_with_several_primaries_is_refused_not_on_mariadb() {
     let server = MySqlServer::start();
-    if sql(&server, "SELECT VERSION() LIKE '%MariaDB%'").await == 1 {
-        return; // It has no Group Replication.
-    }
     let install = "INSTALL PLUGIN group_replication SONAME 'group_replication.so';
         SET GLOBAL group_replication_group_name = 'aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa'";
     sql(&server, install).await;
@@ -165,12 +163,10 @@ async fn tls_needs_a_trusted_certificate() {
     assert!(store.try_acquire("key", "token", TTL).await.unwrap().is_some());
 }
 
+/// The login method of MariaDB has no cache.
 #[tokio::test]
-async fn login_that_a_restart_breaks_gets_a_warning() {
+async fn login_that_a_restart_breaks_gets_a_warning_not_on_mariadb() {
     let (traces, mut server) = (Traces::of_process(), MySqlServer::start());
-    if sql(&server, "SELECT VERSION() LIKE '%MariaDB%'").await == 1 {
-        return; // Its login method has no cache.
-    }
     sql(&server, &format!("{CREATE_USER}; GRANT ALL ON test.* TO shop")).await;
     let unencrypted = shop_url(&server) + "?ssl-mode=disabled";
     connect(&shop_url(&server)).await;

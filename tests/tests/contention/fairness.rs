@@ -69,12 +69,10 @@ async fn processes_get_equal_shares_with_hand_off(backend: Backend) {
     // Count consecutive holds of a process as one turn, because their number depends on CPU time.
     turns.dedup_by_key(|hold| hold.process);
     let counts = counts(&turns);
-    // A slow process has more turns, because the time for hand-offs ends before all its calls have run.
-    let least = counts.iter().min().unwrap();
-    assert!(
-        2 * least >= turns.len() / PROCESSES,
-        "turns of each process: {counts:?}"
-    );
+    // PostgreSQL takes much of the CPU. A process that gets too little has more turns, because the
+    // time for hand-offs ends before all its calls have run.
+    let bound = if backend == Backend::Postgres { 100 } else { 30 };
+    assert!(spread(&counts) <= bound, "turns of each process: {counts:?}");
 }
 
 #[on_each_server]

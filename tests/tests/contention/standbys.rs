@@ -57,10 +57,6 @@ async fn standby_is_silent_until_release() {
 #[tokio::test]
 async fn standby_takes_over_from_behind_dead_standby() {
     each_backend(async |fixture| {
-        // A pooler passes on no notifications.
-        if fixture.name() == "pgbouncer" {
-            return;
-        }
         let locks = fixture.builder().connect().await.unwrap();
         for min_hold in [ms(1), ms(2_000)] {
             let leader = locks

@@ -6,7 +6,7 @@ use futures_util::TryFutureExt as _;
 use futures_util::future::{BoxFuture, try_join_all};
 use lock_runtime::{LockError, LockManager, LostReason};
 use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
-use lock_tests::{Proxy, TIMEOUT, eventually, until_renewed, within};
+use lock_tests::{Fixture, Proxy, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::*;
 
@@ -136,6 +136,20 @@ async fn role_isolation_level_and_timeouts_do_not_affect_exclusion() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn lost_reply_of_pooler_fails_no_call_and_leaves_no_lock() {
+    let fixture = Fixture::pgbouncer().await;
+    let database = fixture.database().unwrap();
+    let proxy = Proxy::to_port(database.port());
+    let locks = connect(&database.url_at(proxy.port())).await;
+    proxy.lose_reply_to("\"acquire\"");
+    let guard = hold(&locks, "a").await;
+    proxy.lose_reply_to(locks.inspect("a").await.unwrap().unwrap().token());
+    drop(guard);
+    drop(hold(fixture.manager(), "a").await);
+    eventually("both replies are lost", TIMEOUT, async || proxy.lost_replies() == 2).await;
 }
 
 #[tokio::test]

@@ -3,9 +3,26 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, TIMEOUT, spawn};
+use lock_tests::process::{Piped, command};
+use lock_tests::{Fixture, TIMEOUT, spawn, within};
 
 use crate::support::*;
+
+#[tokio::test]
+async fn processes_behind_pooler_acquire_in_arrival_order() {
+    let fixture = Fixture::pgbouncer().await;
+    let (guard, mut calls) = (hold(fixture.manager(), "a").await, Vec::new());
+    for count in 1..=4 {
+        let locks = connect(fixture.url()).await;
+        calls.push(spawn(async move { hold(&locks, "a").await.fence() }));
+        until_waiting(fixture.manager(), "a", count).await;
+    }
+    guard.release().await.unwrap();
+    let last = hold(fixture.manager(), "a").await.fence();
+    let mut fences = futures_util::future::try_join_all(calls).await.unwrap();
+    fences.push(last);
+    assert!(fences.is_sorted(), "{fences:?}");
+}
 
 #[tokio::test]
 async fn waiters_of_two_processes_acquire_in_arrival_order() {
@@ -24,6 +41,23 @@ async fn waiters_of_two_processes_acquire_in_arrival_order() {
     drop(guard);
     let fences = futures_util::future::try_join_all(calls).await.unwrap();
     assert!(fences.is_sorted(), "{fences:?}");
+}
+
+#[tokio::test]
+async fn positions_of_killed_waiters_expire_concurrently() {
+    each_way(async |fixture| {
+        let guard = hold(fixture.manager(), "a").await;
+        let waiters = [(); 5].map(|()| {
+            let mut child = command(env!("CARGO_BIN_EXE_test-child"));
+            // Use a short ttl, because the server may still grant a killed process's last request.
+            child.args(["lock", "hold", fixture.url(), "a", "1000"]);
+            Piped::spawn(child)
+        });
+        until_waiting(fixture.manager(), "a", 5).await;
+        drop((waiters, guard));
+        drop(within(4 * SECOND, "the next holder", hold(fixture.manager(), "a")).await);
+    })
+    .await;
 }
 
 /// Returns the median time from a release to the waiter's grant. A long backoff keeps the waiter

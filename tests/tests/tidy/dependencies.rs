@@ -8,10 +8,18 @@ use crate::{assert_none, read, root};
 
 #[test]
 fn every_dependency_has_a_comment() {
-    let manifest = read("Cargo.toml");
-    let (_, dependencies) = manifest.split_once("[workspace.dependencies]\n").unwrap();
-    let (dependencies, _) = dependencies.split_once("\n[").unwrap();
-    let declared: Vec<_> = dependencies.lines().filter(|line| line.contains(" = ")).collect();
+    let declared = |manifest, table| {
+        let manifest = read(manifest);
+        let (_, dependencies) = manifest.split_once(table).unwrap();
+        let (dependencies, _) = dependencies.split_once("\n[").unwrap();
+        let lines = dependencies.lines().filter(|line| line.contains(" = "));
+        lines.map(str::to_owned).collect::<Vec<_>>()
+    };
+    let declared = [
+        declared("Cargo.toml", "[workspace.dependencies]"),
+        declared("lock-etcd/Cargo.toml", "[dependencies]"),
+    ]
+    .concat();
     assert!(
         declared.len() > 10,
         "this test does not find the dependencies: {declared:?}"
@@ -19,18 +27,13 @@ fn every_dependency_has_a_comment() {
     let silent = declared
         .into_iter()
         .filter(|line| line.split_once(" # ").is_none_or(|(_, reason)| reason.is_empty()));
-    assert_none("say in the same line what it is for", silent.map(str::to_owned));
+    assert_none("say in the same line what it is for", silent);
 }
 
 #[test]
 fn members_take_their_dependencies_from_the_workspace() {
     let mut findings = Vec::new();
-    for package in metadata()["packages"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|package| is_ours(package))
-    {
+    for package in packages_of(".").iter().filter(|package| is_ours(package)) {
         let path = package["manifest_path"].as_str().unwrap();
         let manifest = std::fs::read_to_string(path).unwrap();
         let mut in_dependencies = false;
@@ -47,9 +50,7 @@ fn members_take_their_dependencies_from_the_workspace() {
 
 #[test]
 fn no_dependency_needs_newer_rust_than_our_minimum() {
-    let metadata = metadata();
-    let ours = ours();
-    let packages = metadata["packages"].as_array().unwrap();
+    let (packages, ours) = (packages(), ours());
     assert!(
         packages.len() > 50,
         "`cargo metadata` lists {} packages only",
@@ -72,8 +73,7 @@ fn no_dependency_needs_newer_rust_than_our_minimum() {
 
 #[test]
 fn minimum_rust_version_matches_redis_crate() {
-    let metadata = metadata();
-    let packages = metadata["packages"].as_array().unwrap();
+    let packages = packages();
     let redis = packages
         .iter()
         .find(|package| package["name"] == "redis")
@@ -83,12 +83,7 @@ fn minimum_rust_version_matches_redis_crate() {
 
 #[test]
 fn all_members_declare_same_rust_version() {
-    let metadata = metadata();
-    let members = metadata["packages"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|package| is_ours(package));
+    let members = packages().into_iter().filter(is_ours);
     let others = members.filter(|package| needs(package) != ours() && !follows_sqlx(package));
     assert_none(
         "write `rust-version.workspace = true`",
@@ -99,9 +94,10 @@ fn all_members_declare_same_rust_version() {
 /// `cargo update` would give us the newest version of the range, whichever the application has.
 #[test]
 fn no_requirement_spans_incompatible_versions() {
-    let metadata = metadata();
-    let members = metadata["packages"].as_array().unwrap().iter();
-    let published = members.filter(|package| is_ours(package) && package["publish"].is_null());
+    let packages = packages();
+    let published = packages
+        .iter()
+        .filter(|package| is_ours(package) && package["publish"].is_null());
     let dependencies = published.flat_map(|package| package["dependencies"].as_array().unwrap());
     let needed: Vec<_> = dependencies.filter(|dependency| dependency["kind"].is_null()).collect();
     assert!(needed.iter().any(|dependency| dependency["name"] == "sqlx"));
@@ -162,8 +158,14 @@ fn declared_once(line: &str) -> bool {
         || is_path && (!line.contains("version") || line.contains("default-features = false"))
 }
 
-/// Returns the output of `cargo metadata` for this platform.
-fn metadata() -> Value {
+/// Returns the packages of the workspaces that have a published crate.
+fn packages() -> Vec<Value> {
+    [".", "lock-etcd"].map(packages_of).concat()
+}
+
+/// Returns the packages of the workspace in `folder`, for this platform. Its Cargo.lock must be up
+/// to date.
+fn packages_of(folder: &str) -> Vec<Value> {
     let arguments = [
         "metadata",
         "--format-version",
@@ -174,7 +176,7 @@ fn metadata() -> Value {
     ];
     let output = Command::new(cargo())
         .args(arguments)
-        .current_dir(root())
+        .current_dir(root().join(folder))
         .output()
         .unwrap();
     assert!(
@@ -182,7 +184,8 @@ fn metadata() -> Value {
         "cargo metadata: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    serde_json::from_slice(&output.stdout).unwrap()
+    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+    metadata["packages"].as_array().unwrap().clone()
 }
 
 /// Returns the cargo that runs the tests.
