@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::{Fence, LockGuard, LockManager, LostReason};
 use lock_tests::common::{LONG, ms};
-use lock_tests::{Backend, SOON, Server, TIMEOUT, on_each_server, until_renewed, within};
+use lock_tests::{Backend, SOON, Server, TIMEOUT, eventually, on_each_server, until_renewed, within};
 
 use crate::support::{connected, redis};
 
@@ -99,6 +99,20 @@ async fn lease_is_lost_when_server_restarts_empty(backend: Backend) {
     let (mut server, manager) = connected(backend).await;
     let guard = watched(&manager).await;
     server.restart_empty();
+    assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn reconnect_triggers_check_of_rarely_renewed_lease(backend: Backend) {
+    let (mut server, manager) = connected(backend).await;
+    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+    manager.inspect("job").await.unwrap();
+    server.restart_empty();
+    eventually("a new connection", TIMEOUT, async || {
+        manager.inspect("job").await.is_ok()
+    })
+    .await;
     assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
 }
 

@@ -98,10 +98,10 @@ async fn on_lost_continue_lets_body_finish_while_server_hangs(backend: Backend) 
 async fn busy_body_is_not_polled_after_ttl_while_server_hangs(backend: Backend) {
     let (server, manager) = connected(backend).await;
     let last_poll = Mutex::new(Instant::now());
-    let acquired = Mutex::new(Instant::now());
+    let paused = Mutex::new(Instant::now());
     let run = manager.lock("job").ttl(TTL).run(async {
-        *acquired.lock().unwrap() = Instant::now();
         server.pause();
+        *paused.lock().unwrap() = Instant::now();
         loop {
             *last_poll.lock().unwrap() = Instant::now();
             tokio::task::yield_now().await;
@@ -110,7 +110,7 @@ async fn busy_body_is_not_polled_after_ttl_while_server_hangs(backend: Backend) 
     // A body that is always ready must not hide the loss.
     let lost: Result<(), LockError> = within(TTL + SOON, "the call", run).await;
     assert!(lost.unwrap_err().is_lost());
-    let polled_for = *last_poll.lock().unwrap() - *acquired.lock().unwrap();
+    let polled_for = *last_poll.lock().unwrap() - *paused.lock().unwrap();
     assert!(polled_for <= TTL, "polled after {polled_for:?}");
 }
 
