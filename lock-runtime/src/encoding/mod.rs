@@ -35,7 +35,8 @@ pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 /// The only field of a JSON object that wraps RON text.
 const RON_FIELD: &str = "$ron";
 
-/// Encodes `value` as JSON. Falls back to RON if the JSON does not decode to the same value.
+/// Encodes `value` as JSON. Falls back to RON if the JSON does not decode to the same value, and
+/// fails if neither does.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
     let checked = |text: Box<RawValue>| {
         let found = read_back(text.get()).map_err(|error| format!("deserialization failed: {error}"))?;
@@ -49,23 +50,26 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
     };
     let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(&to_value(value)?)? }))?);
     let expected = to_value(value)?.sorted();
-    let json = match as_json() {
-        Ok((found, text)) if found == expected => return Ok(text),
-        json => json,
+    let unchanged = |(found, text): (Value, _)| match expected.changed_path(&found) {
+        None => Ok(text),
+        Some(path) => Err(changed(&path)),
     };
-    // JSON failed or changed the value, so try RON too. Some types change in every format, for
-    // example those with a `skip_deserializing` field. So a changed value is accepted if it
-    // `is_intact`: it has not become null, and it has as many `Some`s and non-finite floats as
-    // before. JSON can lose those, because it writes `Some(None)` and NaN as `null`.
-    let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
-    match (json, as_ron()) {
-        (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
-        (_, Ok((found, text))) if found == expected || is_intact(&found) => Ok(text),
-        (Ok((found, text)), Err(_)) if is_intact(&found) => Ok(text),
-        (Ok(_), _) | (_, Ok(_)) => Err("the deserialized value differs from the original".into()),
-        // Users do not choose RON, so only the JSON error means something to them.
-        (Err(error), Err(_)) => Err(error),
-    }
+    let json_error = match as_json().and_then(unchanged) {
+        Ok(text) => return Ok(text),
+        Err(error) => error,
+    };
+    // Users do not choose RON, so its own errors mean nothing to them. But a field that changes
+    // even in RON is the cause, while JSON may also have changed others, such as a NaN.
+    as_ron().map_or(Err(json_error), unchanged)
+}
+
+fn changed(path: &str) -> EncodingError {
+    let part = match path.trim_start_matches('.') {
+        "" => "the value".to_owned(),
+        path => format!("the field `{path}`"),
+    };
+    let advice = "check its `Deserialize`, and serde attributes such as `skip_deserializing`";
+    format!("{part} is not read back as it was written; {advice}").into()
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError> {

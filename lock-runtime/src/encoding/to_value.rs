@@ -12,7 +12,7 @@ pub(super) fn to_value<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error>
 
 fn in_variant(variant: Option<&str>, content: Value) -> Value {
     match variant {
-        Some(name) => Value::Map(vec![(Value::String(name.to_owned()), content)]),
+        Some(name) => Value::Struct(vec![(Value::String(name.to_owned()), content)]),
         None => content,
     }
 }
@@ -26,10 +26,10 @@ macro_rules! scalars {
 }
 
 macro_rules! compounds {
-    ($($compound:ident $method:ident($($name:tt: $ty:ty),*) => $variant:expr;)*) => {$(
+    ($($compound:ident $method:ident($($name:tt: $ty:ty),*) => $variant:expr, $has_fields:expr;)*) => {$(
         type $compound = Compound;
         fn $method(self, $($name: $ty),*) -> Result<Compound, Error> {
-            Ok(Compound { variant: $variant, bytes: Vec::new(), parts: Vec::new() })
+            Ok(Compound { variant: $variant, has_fields: $has_fields, bytes: Vec::new(), parts: Vec::new() })
         }
     )*};
 }
@@ -47,13 +47,14 @@ impl Serializer for ValueSerializer {
         serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128) => Value::Unsigned;
     }
     compounds! {
-        SerializeSeq serialize_seq(_: Option<usize>) => None;
-        SerializeTuple serialize_tuple(_: usize) => None;
-        SerializeTupleStruct serialize_tuple_struct(_: &'static str, _: usize) => None;
-        SerializeTupleVariant serialize_tuple_variant(_: &'static str, _: u32, name: &'static str, _: usize) => Some(name);
-        SerializeMap serialize_map(_: Option<usize>) => None;
-        SerializeStruct serialize_struct(_: &'static str, _: usize) => None;
-        SerializeStructVariant serialize_struct_variant(_: &'static str, _: u32, name: &'static str, _: usize) => Some(name);
+        SerializeSeq serialize_seq(_: Option<usize>) => None, false;
+        SerializeTuple serialize_tuple(_: usize) => None, false;
+        SerializeTupleStruct serialize_tuple_struct(_: &'static str, _: usize) => None, false;
+        SerializeTupleVariant serialize_tuple_variant(_: &'static str, _: u32, name: &'static str, _: usize) => Some(name), false;
+        // serde writes a struct with a flattened field as a map of unknown length.
+        SerializeMap serialize_map(length: Option<usize>) => None, length.is_none();
+        SerializeStruct serialize_struct(_: &'static str, _: usize) => None, true;
+        SerializeStructVariant serialize_struct_variant(_: &'static str, _: u32, name: &'static str, _: usize) => Some(name), true;
     }
 
     fn serialize_none(self) -> Result<Value, Error> {
@@ -93,6 +94,7 @@ impl Serializer for ValueSerializer {
 
 struct Compound {
     variant: Option<&'static str>,
+    has_fields: bool,
     /// The first elements, for as long as each fits into a byte.
     bytes: Vec<u8>,
     /// The other elements. For a map, keys and values alternate.
@@ -119,12 +121,13 @@ impl Compound {
     }
 
     fn into_map(self) -> Result<Value, Error> {
+        let kind = if self.has_fields { Value::Struct } else { Value::Map };
         let (variant, mut parts) = (self.variant, self.into_parts());
         let entries = std::iter::from_fn(|| Some(Some(parts.next()?).zip(parts.next())));
         let entries = entries
             .collect::<Option<_>>()
             .ok_or_else(|| Error::custom("a `Serialize` implementation wrote a map key without a value"))?;
-        Ok(in_variant(variant, Value::Map(entries)))
+        Ok(in_variant(variant, kind(entries)))
     }
 }
 

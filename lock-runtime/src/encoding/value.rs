@@ -38,6 +38,8 @@ pub enum Value {
     ByteSeq(Vec<u8>),
     /// The entries of a map, in the order in which they were written.
     Map(Vec<(Value, Value)>),
+    /// A map whose keys are the names of fields or variants, so that an error may show them.
+    Struct(Vec<(Value, Value)>),
 }
 
 impl Value {
@@ -61,22 +63,38 @@ impl Value {
         }
     }
 
-    pub(super) fn is_null(&self) -> bool {
+    fn is_null(&self) -> bool {
         matches!(self, Self::Unit | Self::None | Self::Some(_))
     }
 
-    /// Counts the parts that a JSON round trip would lose because JSON writes them as `null`:
-    /// `Some(None)`, `Some(())`, NaN and infinities.
-    pub(super) fn ambiguous_nulls(&self) -> usize {
-        match self {
-            Self::Some(inner) => 1 + inner.ambiguous_nulls(),
-            Self::Float(bits) => usize::from(!f64::from_bits(*bits).is_finite()),
-            Self::Seq(elements) => elements.iter().map(Self::ambiguous_nulls).sum(),
-            Self::Map(entries) => entries
-                .iter()
-                .map(|(k, v)| k.ambiguous_nulls() + v.ambiguous_nulls())
-                .sum(),
-            _ => 0,
+    /// Returns the path to a part in which two [`sorted`](Self::sorted) values differ, such as
+    /// `.lines[…].id`. It shows no data, which may be secret.
+    pub(super) fn changed_path(&self, other: &Self) -> Option<String> {
+        match (self, other) {
+            _ if self == other => None,
+            // A changed field can pair the wrong elements. Those differ only in fields that are
+            // sorted after it, so the least path is the cause.
+            (Self::Seq(ours), Self::Seq(theirs)) if ours.len() == theirs.len() => {
+                let paths = ours
+                    .iter()
+                    .zip(theirs)
+                    .filter_map(|(our, their)| our.changed_path(their));
+                paths.min().map(|path| format!("[…]{path}"))
+            }
+            (Self::Map(ours) | Self::Struct(ours), Self::Map(theirs) | Self::Struct(theirs)) => {
+                let (key, rest) = (0..ours.len().max(theirs.len())).find_map(|index| {
+                    match (ours.get(index), theirs.get(index)) {
+                        (Some((key, our)), Some((same, their))) if key == same => Some((key, our.changed_path(their)?)),
+                        // The lesser key is missing on the other side.
+                        (our, their) => Some((&our.into_iter().chain(their).min()?.0, String::new())),
+                    }
+                })?;
+                Some(match (self, key) {
+                    (Self::Struct(_), Self::String(name)) => format!(".{name}{rest}"),
+                    _ => format!("[…]{rest}"),
+                })
+            }
+            _ => Some(String::new()),
         }
     }
 
@@ -99,7 +117,7 @@ impl Value {
             Self::Bytes(bytes) => ('y', bytes.clone()),
             Self::ByteSeq(bytes) => ('o', bytes.clone()),
             Self::Seq(elements) => ('l', elements.iter().flat_map(Self::canonical).collect()),
-            Self::Map(entries) => {
+            Self::Map(entries) | Self::Struct(entries) => {
                 let entries = entries
                     .iter()
                     .map(|(key, value)| [key.canonical(), value.canonical()].concat());
@@ -123,6 +141,7 @@ impl Value {
             Self::ByteSeq(bytes) => Self::ByteSeq(sort(bytes.into_iter())),
             Self::Seq(elements) => Self::Seq(sort(elements.into_iter().map(Self::sorted))),
             Self::Map(entries) => Self::Map(sort(entries.into_iter().map(|(k, v)| (k.sorted(), v.sorted())))),
+            Self::Struct(fields) => Self::Struct(sort(fields.into_iter().map(|(k, v)| (k, v.sorted())))),
             scalar => scalar,
         }
     }
@@ -142,7 +161,9 @@ impl Serialize for Value {
             Self::Bytes(bytes) => serializer.serialize_bytes(bytes),
             Self::ByteSeq(bytes) => serializer.collect_seq(bytes),
             Self::Seq(elements) => serializer.collect_seq(elements),
-            Self::Map(entries) => serializer.collect_map(entries.iter().map(|(key, value)| (key, value))),
+            Self::Map(entries) | Self::Struct(entries) => {
+                serializer.collect_map(entries.iter().map(|(key, value)| (key, value)))
+            }
         }
     }
 }
@@ -227,7 +248,9 @@ impl<'de> Deserializer<'de> for Value {
             Self::Bytes(bytes) => visitor.visit_byte_buf(bytes),
             Self::ByteSeq(bytes) => SeqDeserializer::new(bytes.into_iter().map(Self::byte)).deserialize_any(visitor),
             Self::Seq(elements) => SeqDeserializer::new(elements.into_iter()).deserialize_any(visitor),
-            Self::Map(entries) => MapDeserializer::new(entries.into_iter()).deserialize_any(visitor),
+            Self::Map(entries) | Self::Struct(entries) => {
+                MapDeserializer::new(entries.into_iter()).deserialize_any(visitor)
+            }
         }
     }
 

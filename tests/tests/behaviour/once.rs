@@ -482,8 +482,42 @@ async fn non_json_values_round_trip_inside_nested_types() {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Report {
+struct Row {
     #[serde(skip_deserializing)]
+    id: u64,
+    name: String,
+}
+
+#[tokio::test]
+async fn field_that_is_not_read_back_is_named_without_its_value() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Page {
+        mean: f64,
+        rows: HashMap<String, Vec<Row>>,
+    }
+    async fn refusal<T: Serialize + DeserializeOwned + Debug>(value: T) -> String {
+        let error = cached(&LockManager::in_memory(), value).await.unwrap_err();
+        assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
+        let text = std::error::Error::source(&error).unwrap().to_string();
+        assert!(!text.contains("4711") && !text.contains("secret"), "{text}");
+        text
+    }
+    let row = |id, name: &str| Row { id, name: name.into() };
+    assert!(refusal(row(4711, "secret")).await.contains("the field `id`"));
+    let rows = [("secret".into(), vec![row(0, "z"), row(4711, "a")])].into();
+    let text = refusal(Page { mean: f64::NAN, rows }).await;
+    assert!(text.contains("the field `rows[…][…].id`"), "{text}");
+}
+
+#[tokio::test]
+async fn order_of_set_is_no_change() {
+    let set: std::collections::HashSet<_> = (0..100).map(|number| (number, number.to_string())).collect();
+    assert_eq!(cached(&LockManager::in_memory(), set.clone()).await.unwrap(), set);
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Report {
+    #[serde(skip)]
     draft: Option<u8>,
     pages: f64,
     /// In JSON this field would silently be read as `None`, because serde cannot parse numeric map
@@ -505,7 +539,7 @@ enum Reading {
 }
 
 #[tokio::test]
-async fn round_trip_check_rejects_changed_value_but_allows_skipped_field() {
+async fn round_trip_check_rejects_changed_value_but_allows_unserialized_field() {
     // The first variant reads NaN as `null`.
     let changed = cached(&LockManager::in_memory(), Reading::Number(f64::NAN)).await;
     assert!(

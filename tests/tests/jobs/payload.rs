@@ -95,3 +95,21 @@ async fn all_queue_keys_share_one_prefix_and_hash_slot() {
     }
     worker.stop().await;
 }
+
+#[tokio::test]
+async fn argument_that_is_not_read_back_is_refused() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Row {
+        #[serde(skip_deserializing)]
+        id: u64,
+    }
+    #[lock_runtime::distributed_lock(key = "row", on_conflict = "queue")]
+    async fn save(_row: Row) -> Result<(), lock_runtime::LockError> {
+        Ok(())
+    }
+    let queue = lock_runtime::LockManager::in_memory().queue();
+    let error = queue.enqueue(save(Row { id: 42 })).await.unwrap_err();
+    let cause = std::error::Error::source(&error).unwrap().to_string();
+    assert!(cause.contains("the field `id`"), "{cause}");
+    assert_eq!(queue.counts().await.unwrap().due, 0);
+}
