@@ -34,6 +34,8 @@ pub(crate) enum Warning {
     JobNotSettled,
     #[cfg(feature = "queue")]
     JobNotWithdrawn,
+    #[cfg(feature = "queue")]
+    OtherJobKey,
 }
 
 /// One token bucket per kind of warning, stored as `(time when full again, suppressed warnings)`.

@@ -113,3 +113,31 @@ async fn reentrant_job_can_reenter_its_lock() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn job_waits_for_key_that_it_was_enqueued_with() {
+    tokio::task_local!(static TENANT: &str);
+    fn order_key(order: u64) -> String {
+        format!("{}:order:{order}", TENANT.try_get().unwrap_or("public"))
+    }
+    #[lock_runtime::distributed_lock(key = order_key(order), on_conflict = "queue")]
+    async fn ship_for_tenant(order: u64) -> Result<(), lock_runtime::LockError> {
+        assert_eq!(lock_runtime::current().unwrap().key().as_str(), "acme:order:7");
+        Ok(())
+    }
+    let traces = lock_tests::traces::Traces::of_process();
+    each_backend(async |fixture| {
+        let locks = fixture.manager();
+        let guard = crate::support::hold_key(fixture.another_manager(), "acme:order:7").await;
+        let enqueue = async { locks.queue().enqueue(ship_for_tenant(7)).await };
+        let ticket = TENANT.scope("acme", enqueue).await.unwrap();
+        let worker = crate::support::WorkerTask::start(locks.worker());
+        lock_tests::until_waited_for(locks, "acme:order:7").await;
+        guard.release().await.unwrap();
+        until_done(locks, ticket).await;
+        worker.stop().await;
+    })
+    .await;
+    let warnings = traces.events(|event| event.is_warning() && event.fields.say("public:order:7"));
+    assert!(!warnings.is_empty());
+}

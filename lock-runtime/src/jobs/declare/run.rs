@@ -48,8 +48,9 @@ struct JobRunShared {
 pub(crate) trait Runner: Send + Sync {
     fn ticket(&self) -> Ticket;
 
-    /// Returns the job's lock once its body may start.
-    fn acquire(&self, key: Key, options: CallOptions) -> BoxFuture<'_, Result<LeaseHandle, RunReport>>;
+    /// Returns the job's lock once its body may start. The key that this call has `computed` is
+    /// only compared with the job's own.
+    fn acquire(&self, computed: Key, options: CallOptions) -> BoxFuture<'_, Result<LeaseHandle, RunReport>>;
 
     /// Records that the body succeeded, so that the job counts as done even if its task is dropped.
     fn record_success(&self);

@@ -53,6 +53,20 @@ pub(super) fn run_span(context: &ManagerContext, payload: Option<&Payload>, job:
     span
 }
 
+pub(super) fn other_key(context: &ManagerContext, job: &LeasedJob, computed: &Key) {
+    if let Some(suppressed) = context.warnings.admit(Warning::OtherJobKey) {
+        log_job!(
+            warn,
+            context,
+            job,
+            computed = %shown(computed, context.redact_keys),
+            suppressed,
+            "the worker computed another key for this job, which runs under the key that it was enqueued with; \
+             compute the key from the function's arguments alone"
+        );
+    }
+}
+
 /// Logs how a run of a job ended, and records the outcome in the run's span, `run`.
 pub(super) fn run_settled(
     run: &Span,

@@ -69,8 +69,13 @@ impl Turn {
         drop(slot);
     }
 
-    async fn begin(&self, key: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
+    async fn begin(&self, computed: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
         let (job, options) = (&self.job, options.for_job(self.job.age));
+        // The worker lacks the caller's context, such as a task-local tenant.
+        let key = Key::from(&job.group);
+        if computed != key {
+            super::telemetry::other_key(&self.manager.0.context, job, &computed);
+        }
         // The first try passes no waiter, so calls get their turns between the jobs of a backlog.
         let (mut lock, is_parked) = match self.manager.acquire(key.clone(), &options.wait(Duration::ZERO)).await {
             Err(error) if error.is_conflict() => {
@@ -161,8 +166,8 @@ impl Runner for Turn {
         Ticket(self.job.id)
     }
 
-    fn acquire(&self, key: Key, options: CallOptions) -> BoxFuture<'_, Result<LeaseHandle, RunReport>> {
-        Box::pin(self.begin(key, options))
+    fn acquire(&self, computed: Key, options: CallOptions) -> BoxFuture<'_, Result<LeaseHandle, RunReport>> {
+        Box::pin(self.begin(computed, options))
     }
 
     fn record_success(&self) {
