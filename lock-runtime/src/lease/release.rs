@@ -94,7 +94,6 @@ impl ActiveLeases {
         if !lease.start_release() {
             return None;
         }
-        self.timer.remove(lease);
         // If a lock passes quickly, the calls of an overload give up in their bodies instead.
         if end == HoldEnd::Cancelled && lease.place != BootInstant::NEVER {
             self.waiters.vacate(lease);
@@ -112,6 +111,9 @@ impl ActiveLeases {
             Some(budget) if self.waiters.hand_off(lease, budget) => PendingRelease::handed_off(),
             _ => start(self, lease, lost, until),
         };
+        if lease.is_released() {
+            self.timer.remove(lease);
+        }
         lease.release_started();
         let held = || lease.held_until_release();
         lease.metrics.released(held, end, lost);
@@ -185,19 +187,60 @@ fn start_with_result(
     // Count as a held lease, so that a shutdown allows its whole grace period for caching the
     // result.
     let held = lease.context.held_leases.token();
+    let storing = Storing::begin(leases, lease);
     let (keys, owned, lease) = (&lease.claim.keys, Arc::clone(leases), Arc::clone(lease));
     Some(start_for(leases, keys, async move {
         // A release with a result names no successor, because most waiters only need the result. A
         // waiter without `once` gets its position from its own request.
         drop(owned.waiters.wake(&lease.claim, lease.clock.now()));
-        let outcome = if store_result(&lease, &result, true, &owned.background).await {
-            lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost)
-        } else {
-            release(&owned, &lease, lost, &[]).await
-        };
+        let is_stored = store_result(&lease, &result, true, &owned.background).await;
+        drop(storing);
+        if !is_stored {
+            let mut claim = lease.claim.clone();
+            claim.is_contended = true;
+            // The reply cannot show a loss, because an unanswered attempt may have released the
+            // lock. The backend retries a release that fails.
+            drop(release_each(&owned, &claim, lease.after_release(), lease.options.ttl, &[]).await);
+        }
         drop((held, in_flight));
-        outcome
+        lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost)
     }))
+}
+
+/// Keeps a released lease renewed until it is dropped.
+#[cfg(feature = "once")]
+struct Storing {
+    leases: Arc<ActiveLeases>,
+    lease: Arc<LeaseInner>,
+    /// Any renewal changes the time of the next event.
+    first_event: BootInstant,
+}
+
+#[cfg(feature = "once")]
+impl Storing {
+    fn begin(leases: &Arc<ActiveLeases>, lease: &Arc<LeaseInner>) -> Self {
+        lease.set_storing(true);
+        let first_event = lease.next_event();
+        leases.timer.update([lease]);
+        Self {
+            leases: Arc::clone(leases),
+            lease: Arc::clone(lease),
+            first_event,
+        }
+    }
+}
+
+#[cfg(feature = "once")]
+impl Drop for Storing {
+    fn drop(&mut self) {
+        let was_renewed = self.lease.next_event() != self.first_event;
+        self.lease.set_storing(false);
+        self.leases.timer.remove(&self.lease);
+        // A renewal may have reached the server after the release, although its reply came first.
+        if was_renewed {
+            super::renewal::undo_late_renewal(&self.lease, &self.leases.background);
+        }
+    }
 }
 
 /// Caches the body's result without releasing the lease, because a re-entrant guard or a blocking
@@ -226,7 +269,7 @@ pub(super) fn start_storing(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingR
 }
 
 /// Caches the result, and releases the lock in the same request if `must_release` is set. Retries
-/// for up to one ttl, and keeps the lock in the meantime. Returns false if all attempts failed.
+/// for up to one ttl. Returns false if all attempts failed.
 #[cfg(feature = "once")]
 async fn store_result(
     lease: &LeaseInner,
@@ -234,30 +277,38 @@ async fn store_result(
     must_release: bool,
     background: &Arc<crate::background::runtime::BackgroundRuntime>,
 ) -> bool {
-    let (backend, claim, ttl) = (&lease.context.backend, &lease.claim, lease.options.ttl);
+    use crate::backend::{REPLY_TIMEOUT, StoreResult, retry_transient};
+
+    let (claim, ttl) = (&lease.claim, lease.options.ttl);
     let Some(results) = &lease.context.capabilities.results else {
         return false;
     };
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
-    let timeout = || deadline.left().min(crate::backend::REPLY_TIMEOUT);
-    let stored = crate::backend::retry_transient(&deadline, || async {
+    let store = |timeout| {
         let release = must_release.then(|| lease.after_release());
-        let request = crate::backend::StoreResult {
-            claim,
-            result,
-            release,
-            ttl,
-        };
-        let stored = results.store(request, timeout()).await;
-        if stored.is_err() && lease.options.renew_every.is_some() {
-            // Renew the lease, so that the lock does not expire while storing the result is
-            // retried. This works even if storing failed because the server is out of memory.
-            // Ignore the renewal's reply: the result is stored even if the lock is lost.
-            drop(futures_util::StreamExt::next(&mut backend.renew(&[(claim, ttl)], timeout())).await);
-        }
-        stored
-    })
-    .await;
+        results.store(
+            StoreResult {
+                claim,
+                result,
+                release,
+                ttl,
+            },
+            timeout,
+        )
+    };
+    let retries = retry_transient(&deadline, || store(deadline.left().min(REPLY_TIMEOUT)));
+    // A write without a reply may be lost, so it is repeated. It may also be slow, as the next
+    // would be, so it is still awaited.
+    let mut first = store(ttl);
+    let stored = match deadline.within(REPLY_TIMEOUT).limit(&mut first).await {
+        Ok(Err(failure)) if !failure.kind.is_final() && !deadline.left().is_zero() => retries.await,
+        Ok(reply) => reply,
+        Err(_) => tokio::select! {
+            biased;
+            Ok(is_first) = first => Ok(is_first),
+            stored = retries => stored,
+        },
+    };
     match &stored {
         Ok(true) => {}
         Ok(false) => {

@@ -291,7 +291,7 @@ pub(super) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
 
 /// Releases a lease again, because a renewal raced with its release. The renewal may have extended
 /// the lock beyond `hold_at_least`.
-fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
+pub(super) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
     // Without `hold_at_least` there is nothing to undo: the release has deleted the lock, and a
     // renewal never recreates it.
     let Some(first_release) = lease.first_release.clone() else {

@@ -9,7 +9,7 @@ use crate::lease::state::LeaseInner;
 
 #[derive(Default)]
 pub(crate) struct LeaseTimer {
-    /// All leases that are not released yet.
+    /// All leases that are not released yet, or whose result is being stored.
     pub(crate) inner: Arc<Timer<Arc<LeaseInner>>>,
     /// The last time at which the backend may have lost its data, as a `BootInstant` in
     /// nanoseconds.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, current};
 use lock_tests::common::ms;
-use lock_tests::{Backend, Fixture, Proxy, RedisServer, TIMEOUT, Topology, on_each_server, spawn, within};
+use lock_tests::{Backend, Fixture, Proxy, RedisServer, TIMEOUT, Topology, eventually, on_each_server, spawn, within};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -163,4 +163,30 @@ async fn late_renewal_reply_does_not_release_before_result_is_stored() {
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
     let second = request().run_once(REMEMBERED, async { Ok::<_, ()>(2) });
     assert_eq!(second.await.unwrap(), Ok(1));
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn unconfirmed_result_that_has_released_lock_is_no_loss(backend: Backend) {
+    let (server, proxy, manager) = crate::support::behind_proxy(backend).await;
+    let ttl = Duration::from_secs(3);
+    let pay = |key| manager.lock(key).ttl(ttl);
+    // Load the script, so that the next result is stored by its first request.
+    pay("before")
+        .run_once(ttl, async { Ok::<_, ()>(()) })
+        .await
+        .unwrap()
+        .unwrap();
+    let body = async {
+        proxy.swallow_replies(true);
+        Ok::<_, ()>(7)
+    };
+    let recover = async {
+        eventually("a lost reply", TIMEOUT, async || proxy.lost_replies() > 0).await;
+        tokio::time::sleep(ttl).await;
+        proxy.swallow_replies(false);
+    };
+    let (paid, ()) = tokio::join!(pay("pay").run_once(TIMEOUT, body), recover);
+    assert_eq!(paid.unwrap(), Ok(7));
+    assert!(!server.is_held("lock:pay"));
 }

@@ -101,3 +101,24 @@ async fn tick_follows_clock_of_store_and_one_in_future_is_logged() {
     )
     .await;
 }
+
+#[tokio::test]
+async fn lease_is_renewed_during_slow_write_of_result() {
+    let (store, runs) = (FullStore::default(), Count::default());
+    let (first, second) = (manager(&store).await, manager(&store).await);
+    // Each write takes longer than the timeout of a request, and ends after the first ttl.
+    store.0.inject(Method::Set, Fault::IsSlow(ms(4_600)), 10);
+    let pay = async |locks: &LockManager| {
+        let request = locks.lock("pay").ttl(ms(8_000)).renew_every(ms(4_000)).wait(TIMEOUT);
+        let charge = async {
+            runs.add();
+            tokio::time::sleep(ms(3_500)).await;
+            Ok::<_, ()>(())
+        };
+        request.backoff(ms(10), ms(10)).run_once(ms(600_000), charge).await
+    };
+    for paid in join_all([pay(&first), pay(&second)]).await {
+        paid.unwrap().unwrap();
+    }
+    assert_eq!((runs.get(), store.0.remaining("pay")), (1, None));
+}

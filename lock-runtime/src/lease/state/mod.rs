@@ -97,6 +97,9 @@ struct Progress {
     /// True once the release has started. This is separate from `state`, because a lost lease is
     /// also released, but stays `Lost`.
     is_released: bool,
+    /// True while the release stores a result. The lease has ended for its holder, but is still
+    /// renewed, so that no other call runs the body meanwhile.
+    is_storing: bool,
     /// See [`LeaseInner::stop`].
     is_stopped: bool,
     /// The lease is valid until this moment. Only a confirmed renewal extends the deadline.
@@ -134,9 +137,14 @@ impl Progress {
         self.state
     }
 
-    /// Changes the state to `Lost`, without waking a task or logging. Does nothing if the lease is
-    /// already lost or has ended.
+    fn is_renewed_at(&mut self, now: BootInstant) -> bool {
+        self.state_at(now) == LeaseState::Held || self.is_storing
+    }
+
+    /// Changes the state to `Lost`, without waking a task or logging. A lease that is already lost
+    /// or has ended keeps its state.
     fn record_loss(&mut self, reason: LostReason) {
+        self.is_storing = false;
         if self.state == LeaseState::Held {
             self.state = LeaseState::Lost(reason);
         }
@@ -166,6 +174,7 @@ impl LeaseInner {
         let progress = Progress {
             state: LeaseState::Held,
             is_released: false,
+            is_storing: false,
             is_stopped: false,
             deadline: grant.deadline,
             max_end: max_end.unwrap_or(BootInstant::NEVER),
@@ -441,6 +450,16 @@ impl LeaseInner {
         true
     }
 
+    /// Resumes the renewals of a released lease that was not lost, or ends them again.
+    #[cfg(feature = "once")]
+    pub(crate) fn set_storing(&self, is_storing: bool) {
+        let mut progress = self.progress.lock();
+        progress.is_storing = is_storing && progress.state == LeaseState::Ended;
+        // `max_hold` limits the body, which has ended.
+        progress.max_end = BootInstant::NEVER;
+        progress.failing = None;
+    }
+
     /// Tells a shutdown that it no longer needs to wait for this lease. Call this only after the
     /// release has been added to `context.tasks`. Otherwise the shutdown could see neither the
     /// lease nor its release, and stop the background thread too early.
@@ -454,7 +473,12 @@ impl LeaseInner {
     /// Returns the time at which the renewal task must next check this lease.
     pub(crate) fn next_event(&self) -> BootInstant {
         let progress = self.progress.lock();
-        match progress.state {
+        let state = if progress.is_storing {
+            LeaseState::Held
+        } else {
+            progress.state
+        };
+        match state {
             LeaseState::Held if progress.is_renewing => progress.deadline.min(progress.max_end),
             LeaseState::Held => progress.next_renewal.min(progress.deadline).min(progress.max_end),
             // `held` is still `Some`, which means that the loss has not been reported yet. Return a
@@ -464,8 +488,10 @@ impl LeaseInner {
         }
     }
 
+    /// Returns true if the release has started, and does not need renewals to store a result.
     pub(crate) fn is_released(&self) -> bool {
-        self.progress.lock().is_released
+        let progress = self.progress.lock();
+        progress.is_released && !progress.is_storing
     }
 
     /// Returns the time at which the last successful acquire or renewal was sent, minus the
@@ -539,7 +565,7 @@ impl LeaseInner {
             (period / 10).min(self.context.capabilities.renewal_window())
         });
         let mut progress = self.progress.lock();
-        if progress.state_at(now) != LeaseState::Held {
+        if !progress.is_renewed_at(now) {
             drop(progress);
             self.report_loss();
             return false;
@@ -590,13 +616,13 @@ impl LeaseInner {
 
     pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: BackendResult<Renewed>) {
         let mut progress = self.progress.lock();
-        if progress.is_released {
+        if progress.is_released && !progress.is_storing {
             // Ignore the reply. If the release reached the server first, the renewal found no lock,
             // and that must not be reported as a loss.
             return;
         }
         // A reply that arrives after the deadline cannot revive the lease.
-        let is_held = progress.state_at(now) == LeaseState::Held;
+        let is_held = progress.is_renewed_at(now);
         let (mut renewed_with_margin, mut failure_reason) = (None, None);
         match reply {
             Ok(Renewed::Extended) if is_held => {
