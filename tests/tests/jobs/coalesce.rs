@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::jobs::Ticket;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, TIMEOUT, Topology, each_backend, eventually};
+use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, Topology, each_backend, eventually, on_each_server};
 
 use crate::functions::{rebuild, rebuild_with_retries, ship};
 use crate::support::{Action, Shop, counts, fail, get_job, hold, ticket_of, until_dead, until_done, waiting};
@@ -156,4 +156,48 @@ async fn lost_reply_or_dropped_call_leaves_one_shared_job() {
         get_job(locks, ticket).await;
         assert_eq!(waiting(locks).await, 1);
     }
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn late_copy_of_coalesced_request_adds_no_job(backend: Backend) {
+    let server = backend.start();
+    let (direct, proxy) = (Fixture::on(&*server).await, Proxy::to(&*server));
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    let first = request(&shop, "100", Action::Succeed).await;
+    // The manager sends the request again on a new connection.
+    proxy.hold_back();
+    assert_eq!(request(&shop, "100", Action::Succeed).await, first);
+    request(&shop, "200", Action::Succeed).await;
+    proxy.let_through();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(waiting(direct.manager()).await, 2);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn late_copy_of_refused_request_adds_no_job(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    let locks = LockManager::builder()
+        .url(proxy.url())
+        .max_jobs(1)
+        .connect()
+        .await
+        .unwrap();
+    let shop = Shop::new(&locks);
+    let enqueue = async || {
+        locks
+            .queue()
+            .enqueue(ship(&shop, 7, "job".into(), Action::Succeed))
+            .await
+    };
+    let first = enqueue().await.unwrap();
+    proxy.hold_back();
+    assert!(matches!(enqueue().await, Err(LockError::QueueFull { .. })));
+    locks.queue().cancel(first).await.unwrap();
+    proxy.let_through();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    eventually("no job", TIMEOUT, async || waiting(&locks).await == 0).await;
 }

@@ -405,7 +405,7 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
 
     /// Adds a job behind the other jobs that need the same lock, or schedules it.
     ///
-    /// A coalesced request leaves no trace. If it is sent again, it counts as one more equal call.
+    /// A request that was stored or coalesced adds no job if it arrives again.
     fn enqueue(&self, job: &NewJob, timeout: Duration) -> BackendFuture<'_, EnqueueReply>;
 
     /// Returns true if `group` has a job that has neither ended nor died.

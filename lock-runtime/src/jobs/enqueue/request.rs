@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio_util::task::TaskTracker;
@@ -73,10 +74,19 @@ pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Opti
         function: function.path,
         must_withdraw: job.digest.is_none(),
     };
-    let request = client.request_for_call(move |store, timeout| store.enqueue(&job, timeout));
+    let copies = Arc::new(AtomicU32::new(0));
+    let sent = Arc::clone(&copies);
+    let request = client.request_for_call(move |store, timeout| {
+        sent.fetch_add(1, Ordering::Relaxed);
+        store.enqueue(&job, timeout)
+    });
     let reply = request.await;
-    // A request that has failed may still have stored the job.
-    pending.must_withdraw &= matches!(&reply, Err(failure) if failure.applied != Applied::No);
+    // A request that has failed may still store the job, even if its retry is refused.
+    pending.must_withdraw &= match &reply {
+        Ok(EnqueueReply::Stored | EnqueueReply::Coalesced(_)) => false,
+        Ok(EnqueueReply::Full(_)) => copies.load(Ordering::Relaxed) > 1,
+        Err(failure) => failure.applied != Applied::No || copies.load(Ordering::Relaxed) > 1,
+    };
     match reply {
         Ok(EnqueueReply::Stored) => {
             log_stored(&key, manager.0.context.redact_keys, function.path, ticket);

@@ -481,6 +481,8 @@ DECLARE
   -- `j` is the requested job. If that job has ended, `j` is NULL and `outcome` says how it ended.
   j distributed_lock.job;
   outcome text;
+  -- The id of the job with which a call is coalesced.
+  shared text;
   total bigint := 0;
   lease_end timestamptz := clock + from_ms((request->'lease_ms')::bigint);
   lease_token uuid;
@@ -494,15 +496,20 @@ BEGIN
   CASE request->>'do'
   WHEN 'enqueue' THEN
     IF j.id IS NULL AND outcome IS NULL AND request->>'digest' IS NOT NULL THEN
-      SELECT * INTO j FROM (SELECT * FROM job WHERE job_group = its_group
-        ORDER BY is_first, position DESC LIMIT 1) last
-      WHERE digest = request->>'digest' AND first_overdue(job_group, position) IS NULL;
+      shared := coalesce(get_value('job coalesced', request->>'id'), (
+        SELECT id::text FROM (SELECT * FROM job WHERE job_group = its_group
+          ORDER BY is_first, position DESC LIMIT 1) last
+        WHERE digest = request->>'digest' AND first_overdue(job_group, position) IS NULL));
     END IF;
-    IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
+    IF shared IS NOT NULL THEN
+      -- Otherwise a late copy of this request would add a job, after those of later calls.
+      PERFORM set_value('job coalesced', request->>'id', shared, '10 minutes');
+      RETURN to_jsonb(shared);
+    ELSIF j.id IS NOT NULL OR outcome IS NOT NULL THEN
       -- An earlier request enqueued this job, but the standby may not have it yet. Make a no-op
       -- write, because a commit waits for the standby only if the transaction has written.
       PERFORM add_to_count(queue, 'waiting', 0);
-      RETURN to_jsonb(nullif(j.id, (request->>'id')::uuid));
+      RETURN NULL;
     END IF;
     total := coalesce((SELECT jobs + scheduled FROM namespace WHERE name = queue), 0);
     IF total >= (request->'limit')::numeric THEN

@@ -5,9 +5,19 @@ local id, group, digest = ARGV[1], ARGV[2], ARGV[9]
 if redis.call('HGET', JOBS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
 end
+local shared = redis.call('HGET', LEASES, id)
+if shared then
+  return {2, string.sub(shared, 2)}
+end
 local overdue = first_overdue(group)
 local last = digest and not overdue and redis.call('HGET', GROUPS, group)
 if last and read(last).digest == digest then
+  -- Otherwise a late copy of this request would add a job, after those of later calls.
+  local refusal = refused('HSET', LEASES, id, '=' .. last)
+  if refusal then
+    return refusal
+  end
+  remember('t:' .. id, ENDED_MEMORY)
   return {2, last}
 end
 local count =

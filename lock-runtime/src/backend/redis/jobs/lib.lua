@@ -22,11 +22,11 @@
 -- - `heads` (zset): waiting jobs that are the first of their group: id -> time from which they can
 --   be leased
 -- - `running` (zset): id -> time at which the lease expires
--- - `leases` (hash): lease token -> job id. After the lease ends, see `end_lease`. repair.lua also
---   stores its state here.
+-- - `leases` (hash): lease token -> job id. After the lease ends, see `end_lease`. Also the id of a
+--   coalesced call -> '=' and the id of its job. repair.lua stores its state here too.
 -- - `dead` (zset): id -> time of death in fractional ms, unique within a group
 -- - `ended` (zset): prefixed id -> expiry time. Prefixes: 'd:' done job, 'c:' cancelled job, 't:'
---   lease token, 's:' retry request, 'w:' worker
+--   field of `leases`, 's:' retry request, 'w:' worker
 -- - `unsupported` (zset): id -> position, a unique time in microseconds at which the job became
 --   unsupported
 -- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
