@@ -126,3 +126,28 @@ async fn replicated_jobs_survive_sentinel_failover() {
     worker.await.unwrap().unwrap();
     assert_eq!(shop.ran(), [1, 2, 3, 4, 5]);
 }
+
+#[tokio::test]
+async fn call_does_not_pass_due_job_during_slot_migration() {
+    let cluster = ClusterGroup::start();
+    let shop = Shop::at(&cluster.url()).await;
+    let delay = std::time::Duration::from_millis(100);
+    let delayed = shop.locks.queue().enqueue(ship(&shop, "a".into(), 1)).delay(delay);
+    let first = delayed.await.unwrap();
+    tokio::time::sleep(delay * 2).await;
+    let slot = cluster.slot_of("{queue:lock:}");
+    let migration = cluster.migrate(slot, (cluster.master_of(slot) + 1) % 3);
+    migration.move_key("lock:distributed-lock:{queue:lock:}:payloads");
+    assert_eq!(ship(&shop, "b".into(), 0).await.unwrap(), Outcome::Done(()));
+    let finish = async {
+        tokio::time::sleep(delay * 5).await;
+        migration.finish();
+    };
+    let (second, ()) = tokio::join!(ship(&shop, "a".into(), 2), finish);
+    let second = second.unwrap().ticket().expect("the call is a job");
+    let (stop, worker) = shop.worker();
+    shop.all_done(&[first, second]).await;
+    drop(stop);
+    worker.await.unwrap().unwrap();
+    assert_eq!(shop.ran(), [0, 1, 2]);
+}

@@ -1,4 +1,4 @@
--- The prelude of every job backend script: keys, clock and common functions. Jobs that need the
+-- The prelude of the job scripts, after overdue.lua: keys and common functions. Jobs that need the
 -- same lock form a group. A job is unsupported if a worker lacks its function or cannot deserialize
 -- its arguments.
 --
@@ -43,7 +43,7 @@
 -- fail, in which case the script returns that error.
 local JOBS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
-local UNSUPPORTED, WORKERS, SCHEDULED, SCHEDULED_GROUPS = KEYS[11], KEYS[12], KEYS[13], KEYS[14]
+local UNSUPPORTED, WORKERS, SCHEDULED = KEYS[11], KEYS[12], KEYS[13]
 local CHANNEL = table.remove(ARGV, 1)
 local ENDED_MEMORY = tonumber(table.remove(ARGV, 1))
 -- How long to remember a request's outcome, in ms, so that a retry gets the same reply.
@@ -52,10 +52,6 @@ local LEASE_MEMORY = 60000
 local MAX_REPLY_BYTES = 8 * 1024 * 1024
 -- A script blocks the server, so it moves only this many scheduled jobs to their groups.
 local MAX_ADMITTED = 100
-
-local clock = redis.call('TIME')
-local now_exactly = clock[1] * 1000 + clock[2] / 1000
-local now = math.floor(now_exactly)
 
 -- Runs a command, and returns its error reply, if any. Use this for a script's first write, so that
 -- the script can return the error with its code. Before Redis 7.0, an error raised by redis.call
@@ -152,13 +148,6 @@ local function append(id, record)
   return not last
 end
 
--- Returns 52 bits, which fit in a score. After a collision, a call may needlessly become a job.
-local function group_hash(group)
-  local hash = redis.sha1hex(group)
-  local high, low = tonumber(string.sub(hash, 1, 6), 16), tonumber(string.sub(hash, 7, 13), 16)
-  return string.format('%.0f', high * 2 ^ 28 + low)
-end
-
 local function schedule(record)
   redis.call('ZADD', SCHEDULED, record.due, record.scheduled)
   redis.call('ZADD', SCHEDULED_GROUPS, group_hash(record.group), record.scheduled)
@@ -168,13 +157,6 @@ local function unschedule(record)
   redis.call('ZREM', SCHEDULED, record.scheduled)
   redis.call('ZREM', SCHEDULED_GROUPS, record.scheduled)
   record.scheduled = nil
-end
-
--- Returns the member of the group's earliest scheduled job, if its time has come.
-local function first_overdue(group)
-  local hash = group_hash(group)
-  local member = redis.pcall('ZRANGEBYSCORE', SCHEDULED_GROUPS, hash, hash, 'LIMIT', 0, 1)[1]
-  return member and tonumber(string.match(member, '%d+')) <= now and member
 end
 
 -- Returns the job id in a member of any sorted set.

@@ -19,7 +19,8 @@ use tokio::sync::Mutex;
 use uuid::Uuid;
 
 use self::scripts::{
-    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, START, SWEEP_DEAD,
+    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, FIRST_OVERDUE, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, START,
+    SWEEP_DEAD,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
@@ -150,14 +151,18 @@ impl JobBackend for RedisJobBackend {
         Box::pin(async move {
             let script = self.call(&HAS_UNFINISHED).arg(group);
             let deadline = crate::backend::deadline(&self.background, timeout)?;
-            let [jobs, _, groups, ..] = &self.keys;
+            let [jobs, _, groups, .., scheduled_groups] = &self.keys;
             let last_job = match self.servers.run_unsplit(jobs, &script, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
                 // `None` means that the script did not run, because a slot migration has spread its
-                // keys over several nodes. Read `groups` with a single-key command instead, so that
-                // the migration does not block annotated calls.
+                // keys over several nodes. Read one key at a time instead, so that the migration
+                // does not block annotated calls. A job moves from the first key to the second.
                 None => {
+                    let overdue = FIRST_OVERDUE.keys(1).arg((scheduled_groups, group));
+                    if self.servers.run(scheduled_groups, &overdue, &deadline).await? != Value::Nil {
+                        return Ok(true);
+                    }
                     let get = command(("HGET", groups, group));
                     self.servers.run_command(groups, &get, &deadline).await?
                 }

@@ -1,4 +1,4 @@
-//! The scripts of the job backend. Each is prefixed with `lib.lua` and `repair.lua`.
+//! The scripts of the job backend. Most begin with `overdue.lua`, `lib.lua` and `repair.lua`.
 
 use crate::backend::redis::client::script::LuaScript;
 
@@ -8,7 +8,7 @@ macro_rules! script {
         script!(@whole "local damage = repair() if damage then return damage end\n", $(include_str!($file)),+)
     };
     (@whole $($part:expr),+) => {
-        LuaScript::new(concat!(include_str!("lib.lua"), include_str!("repair.lua"), $($part),+))
+        LuaScript::new(concat!(include_str!("overdue.lua"), include_str!("lib.lua"), include_str!("repair.lua"), $($part),+))
     };
 }
 
@@ -17,6 +17,9 @@ macro_rules! script {
 pub(super) static REPAIR: LuaScript = script!(@whole "return repair(ARGV[1])");
 pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
 pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
+/// The half of [`HAS_UNFINISHED`] that needs only the key `scheduled_groups`.
+pub(super) static FIRST_OVERDUE: LuaScript =
+    LuaScript::new(concat!(include_str!("overdue.lua"), "return first_overdue(ARGV[1])"));
 pub(super) static LEASE: LuaScript = script!("lease.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");
 pub(super) static START: LuaScript = script!("start.lua");
