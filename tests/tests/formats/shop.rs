@@ -49,6 +49,11 @@ impl Till<'_> {
     }
 }
 
+#[distributed_lock(key = "ship:<id>", on_conflict = "queue", attempts = 1, retry_delay = "1h", manager = locks)]
+async fn remind(#[state] locks: &LockManager, id: u32, note: String) -> Result<(), LockError> {
+    panic!("{id} is not due: {note}");
+}
+
 #[distributed_lock(key = "ship:<id>", on_conflict = "queue", coalesce, attempts = 1, retry_delay = "1h", manager = locks)]
 async fn ship(
     #[state] locks: &LockManager,
@@ -190,7 +195,8 @@ async fn write_jobs(locks: &LockManager) {
     let enqueue = |id, note: &str| locks.queue().enqueue(ship(locks, id, note.into()));
     enqueue(2, "first").await.unwrap();
     enqueue(2, "second").await.unwrap();
-    enqueue(3, "later").at(UNIX_EPOCH + FUTURE).await.unwrap();
+    let later = locks.queue().enqueue(remind(locks, 3, "later".into()));
+    later.at(UNIX_EPOCH + FUTURE).await.unwrap();
 }
 
 async fn read_jobs(locks: &LockManager) {

@@ -36,20 +36,17 @@ async fn idle_worker_runs_job_at_its_time_before_later_one() {
 }
 
 #[tokio::test]
-async fn scheduled_job_is_never_coalesced() {
+async fn time_is_refused_for_function_with_coalesce() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let enqueue = || locks.queue().enqueue(rebuild(&shop, 7, "job".into(), Action::Succeed));
-    for job in [
-        enqueue(),
-        enqueue().delay(DAY),
-        enqueue().at(SystemTime::UNIX_EPOCH - DAY),
-        enqueue(),
-    ] {
-        job.await.unwrap();
+    for (job, name) in [(enqueue().delay(DAY), "delay"), (enqueue().at(SystemTime::now()), "at")] {
+        let error = job.await.unwrap_err();
+        assert!(matches!(error, LockError::InvalidOption { option, .. } if option == name));
+        assert!(error.to_string().contains("hold_at_least"), "{error}");
     }
     let counts = locks.queue().counts().await.unwrap();
-    assert_eq!((counts.due, counts.scheduled), (3, 1));
+    assert_eq!((counts.due, counts.scheduled), (0, 0));
 }
 
 #[tokio::test]

@@ -173,3 +173,23 @@ async fn prepared_job_runs_at_its_time() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn statement_refuses_time_for_function_with_coalesce() {
+    #[distributed_lock(key = "index", on_conflict = "queue", coalesce, manager = locks)]
+    async fn rebuild(#[state] locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let fixture = Fixture::postgres().await;
+    let client = session(fixture.url(), "").await;
+    let job = || PreparedJob::new(rebuild(fixture.manager())).unwrap();
+    let run = async |job: PreparedJob| {
+        client
+            .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+            .await
+    };
+    run(job()).await.unwrap();
+    for job in [job().delay(SECOND), job().at(SystemTime::now())] {
+        assert_says(run(job).await.unwrap_err().as_db_error().unwrap(), "hold_at_least");
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::backend::jobs::DueTime;
+use crate::backend::jobs::{DueTime, NewJob};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::options::MAX_DURATION;
@@ -17,11 +17,16 @@ pub(crate) enum Due {
 }
 
 impl Due {
-    pub(super) fn check(self, key: &Key) -> Result<(), LockError> {
+    pub(super) fn check(self, key: &Key, job: &NewJob) -> Result<(), LockError> {
         let (option, delay) = match self {
             Self::After(delay) => ("delay", delay),
             Self::At(time) => ("at", time.duration_since(SystemTime::now()).unwrap_or_default()),
         };
+        if job.digest.is_some() {
+            let reason = "a job for later is never coalesced, so each call would cause a run; to space the runs of \
+                a function with `coalesce`, give it `hold_at_least`, and enqueue it without `delay` or `at`";
+            return Err(LockError::invalid_option(Some(key), option, reason));
+        }
         if delay > MAX_DURATION {
             let reason = format!("a job can be due in at most 100 years, not in {delay:?}; check the unit of its time");
             return Err(LockError::invalid_option(Some(key), option, reason));

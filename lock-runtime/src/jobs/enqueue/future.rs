@@ -16,8 +16,9 @@ use crate::jobs::ticket::Ticket;
 /// With [`delay`](Self::delay) or [`at`](Self::at), the job is
 /// [`Scheduled`](crate::jobs::JobState::Scheduled) until it is due by the server's clock. It then
 /// joins the jobs of its key, at the back. Until then it holds up no call and no job, counts
-/// towards `max_jobs`, and can be cancelled. It is never coalesced. A time more than 100 years
-/// ahead is a [`LockError::InvalidOption`].
+/// towards `max_jobs`, and can be cancelled. A time more than 100 years ahead is a
+/// [`LockError::InvalidOption`]. So is any time for a function with `coalesce`: space its runs with
+/// `hold_at_least`.
 ///
 /// ```
 /// use std::time::{Duration, SystemTime};

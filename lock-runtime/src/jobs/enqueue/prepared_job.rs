@@ -101,7 +101,7 @@ impl PreparedJob {
 
     /// Makes the job due `delay` after the statement has run, as
     /// [`Enqueue::delay`](crate::jobs::Enqueue::delay) does. The statement fails for a delay far
-    /// above 100 years.
+    /// above 100 years, and for a function with `coalesce`.
     ///
     /// ```
     /// # fn example(job: lock_runtime::jobs::PreparedJob) {
@@ -113,7 +113,8 @@ impl PreparedJob {
     }
 
     /// Makes the job due at `time`, as [`Enqueue::at`](crate::jobs::Enqueue::at) does. The
-    /// statement fails for a time far more than 100 years ahead.
+    /// statement fails for a time far more than 100 years ahead, and for a function with
+    /// `coalesce`.
     ///
     /// ```
     /// # fn example(job: lock_runtime::jobs::PreparedJob, deadline: std::time::SystemTime) {
@@ -125,7 +126,7 @@ impl PreparedJob {
     }
 
     fn due(mut self, due: Due) -> Self {
-        (self.job.due, self.job.digest) = (due.into(), None);
+        self.job.due = due.into();
         self.value = encode(&self.key, &self.job);
         self
     }
@@ -142,7 +143,7 @@ impl PreparedJob {
             return Err(LockError::invalid_option(Some(&self.key), "manager", reason));
         }
         match due {
-            Some(due) => due.check(&self.key).map(|()| self.due(due)),
+            Some(due) => due.check(&self.key, &self.job).map(|()| self.due(due)),
             None => Ok(self),
         }
     }

@@ -63,8 +63,8 @@ pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Opti
     let (client, function) = (JobClient::new(manager, Some(&call.key))?, call.function);
     let (key, mut job) = new_job(&client.context, call)?;
     if let Some(due) = due {
-        due.check(&key)?;
-        (job.due, job.digest) = (due.into(), None);
+        due.check(&key, &job)?;
+        job.due = due.into();
     }
     let ticket = Ticket(job.id);
     let mut pending = PendingEnqueue {

@@ -29,6 +29,12 @@ BEGIN
     RAISE 'a job can be due in at most 100 years; check the unit of its time'
     USING ERRCODE = 'invalid_parameter_value';
   END IF;
+  IF request->>'digest' IS NOT NULL
+    AND greatest((request->'after_ms')::bigint, (request->'at_ms')::bigint) > 0
+  THEN
+    RAISE 'a job for later is never coalesced; to space the runs of a function with `coalesce`, give it `hold_at_least`, and enqueue it without `delay` or `at`'
+    USING ERRCODE = 'invalid_parameter_value';
+  END IF;
   INSERT INTO distributed_lock.job (id, namespace, key, state, job_group, position, payload,
     stored_at, state_at, first_due_at, due_at, delay_ms, attempts, digest)
   VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
