@@ -366,8 +366,8 @@ impl<'a> AcquireCall<'a> {
         // Only the call's own request checks its other keys, and looks for a cached result.
         let must_ask = self.keys.are_several() || self.options.accepts_result;
         let may_hand_off = !must_ask && claim.is_plain() && context.hand_off;
-        // A direct grant has a short ttl, so it needs a renewal.
-        let may_be_granted = !must_ask && lease.renew_every.is_some();
+        // A direct grant has a short ttl, so it needs a renewal. `hand_off(false)` rules that out.
+        let may_be_granted = !must_ask && lease.renew_every.is_some() && context.hand_off;
         let waits_for = self.contended.waits_for(self.keys);
         // A call that reserves free keys must show that it is alive.
         let reserves = self.keys.are_several() && waits_for == WaitsFor::All;

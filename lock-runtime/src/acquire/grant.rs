@@ -11,9 +11,6 @@ use crate::options::{LeaseOptions, LockMode};
 pub(super) const MAX_FENCES: u64 = 64;
 /// How long after its grant a lock may be handed off. The limit gives other processes their turn.
 const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
-/// The latest first renewal of a lock that was granted with a shortened ttl. The delay saves the
-/// renewal if the body is quick.
-const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
 /// A lease needs this much time left for its first renewal, or a tenth of the ttl if that is less.
 /// This is the longest round trip that the library is designed for.
 const MAX_RENEWAL_MARGIN: Duration = Duration::from_millis(250);
@@ -45,9 +42,9 @@ impl Grant {
     /// from the reply (Redis documentation; node-redlock#296).
     pub(super) fn new(claim: Claim, fences: Fences, ttl: Duration, timing: Timing, options: &LeaseOptions) -> Self {
         let (deadline, mut next_renewal) = (deadline(timing.sent, ttl), next_renewal(timing.sent, options));
+        // Until this renewal, a short stall would cost the lease.
         if ttl < options.ttl {
-            let delay = FIRST_RENEWAL_DELAY.min(deadline.since(timing.replied) / 4);
-            next_renewal = next_renewal.min(timing.replied.plus(delay));
+            next_renewal = next_renewal.min(timing.replied);
         }
         let budget = HandOffBudget {
             left: fences.count - 1,

@@ -302,18 +302,25 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets whether a released lease may pass directly to the next waiter in this process, without
-    /// a request to the backend. Default: true.
+    /// Sets whether this manager's waiters may get a released lock without a request of their own.
+    /// Default: true.
     ///
-    /// The waiter gets a new fencing token, but the owner token that identifies the holder in the
-    /// backend stays the same. Redlock and a [`LockStore`] make no hand-offs. On PostgreSQL, a
-    /// lease with a tie is handed off only if that was a `TiedTransaction`, and it has committed.
+    /// Within a process, the waiter gets a new fencing token, but the owner token that identifies
+    /// the holder in the backend stays the same. Redlock and a [`LockStore`] make no hand-offs. On
+    /// PostgreSQL, a lease with a tie is handed off only if that was a `TiedTransaction`, and it
+    /// has committed.
     ///
     /// So that other processes get their turn, a lease is handed off only in the first 100 ms after
     /// the backend granted it. It is handed off at most as many times as there were waiters at the
     /// grant, and never more than 63 times.
     ///
-    /// Set this to false if each caller needs its own owner token.
+    /// From another process, the lease begins with 1.5 s, in case the waiter has died. It has its
+    /// whole ttl one round trip later. A stall of the server or of the process during that round
+    /// trip can cost the lease.
+    ///
+    /// Set this to false if every lease must have its whole ttl from the start, or if each caller
+    /// needs its own owner token. Each waiter then asks for its lock, which takes one more round
+    /// trip.
     ///
     /// ```
     /// use lock_runtime::LockManager;

@@ -116,8 +116,8 @@ impl Lease {
     /// Returns the time until the lease expires, unless it is renewed first. Zero if it was lost or
     /// released.
     ///
-    /// This is no time limit for the body. After a wait, a lease can begin with less than a second
-    /// until its first renewal, whatever its ttl. To limit a hold, use the option `max_hold`.
+    /// This is no time limit for the body. For one round trip after a wait, it can be less than a
+    /// second, whatever the ttl. To limit a hold, use the option `max_hold`.
     ///
     /// ```
     /// # fn example(lease: lock_runtime::Lease) {

@@ -285,3 +285,21 @@ async fn writer_is_woken_by_expiry_after_longer_reader_releases() {
     })
     .await;
 }
+
+#[on_each_server]
+#[tokio::test]
+async fn waiter_without_hand_off_gets_whole_ttl(backend: Backend) {
+    let (server, other) = connected(backend).await;
+    let manager = LockManager::builder()
+        .url(server.url())
+        .hand_off(false)
+        .connect()
+        .await
+        .unwrap();
+    let holder = other.lock("job").acquire().await.unwrap();
+    let body = async { lock_runtime::current().unwrap().remaining() };
+    let mut call = Box::pin(manager.lock("job").ttl(LONG).wait(TIMEOUT).run(body));
+    lock_tests::poll_until(&mut call, lock_tests::until_waited_for(&other, "job")).await;
+    holder.release().await.unwrap();
+    assert!(call.await.unwrap() > LONG / 2);
+}

@@ -1,94 +1,22 @@
 //! How many round trips a burst of waiters needs, in simulated time and with the real scripts.
 
 use std::cell::{Cell, RefCell};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use lock_runtime::simulation::{Connecting, Network, Stream};
+use lock_runtime::simulation::{Connecting, Network};
 use lock_runtime::{LockManager, LockRequest};
-use lock_sim::server::{Server, ServerClock, resp};
 use lock_tests::{at_rate, poll_until};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
-use tokio::sync::mpsc::unbounded_channel;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::remote::Remote;
 
 const RTT: Duration = ms(40);
 const LONG: Duration = ms(600_000);
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
-}
-
-/// A server at a fixed round-trip time.
-#[derive(Clone)]
-struct Remote {
-    server: Arc<Mutex<Server>>,
-    started: Instant,
-    rtt: Duration,
-}
-
-impl Network for Remote {
-    fn connect<'a>(&'a self, _host: &'a str, _port: u16) -> Connecting<'a> {
-        let (ours, theirs) = duplex(1 << 20);
-        tokio::spawn(self.clone().serve(ours));
-        Box::pin(async move {
-            sleep(self.rtt).await;
-            Ok(Box::new(theirs) as Box<dyn Stream>)
-        })
-    }
-}
-
-impl Remote {
-    fn new(name: &str, rtt: Duration) -> Self {
-        let mut server = Server::new(name, ServerClock::default());
-        server.start(Duration::ZERO);
-        let (server, started) = (Arc::new(Mutex::new(server)), Instant::now());
-        Self { server, started, rtt }
-    }
-
-    async fn serve(self, stream: DuplexStream) {
-        let (mut incoming, mut outgoing) = split(stream);
-        let ((sent, mut commands), (outbox, mut output)) = (unbounded_channel(), unbounded_channel());
-        let (replied, mut replies) = unbounded_channel::<(Instant, Vec<u8>)>();
-        let (session, arrival) = (self.server.lock().unwrap().connect(outbox), || {
-            Instant::now() + self.rtt / 2
-        });
-        let read = async {
-            let mut buffer = Vec::new();
-            while let Ok(1..) = incoming.read_buf(&mut buffer).await {
-                while let Ok(Some(command)) = resp::next_command(&mut buffer) {
-                    sent.send((arrival(), command)).unwrap();
-                }
-            }
-        };
-        let execute = async {
-            while let Some((at, command)) = commands.recv().await {
-                sleep_until(at).await;
-                let mut server = self.server.lock().unwrap();
-                server.handle(session, &command, self.started.elapsed());
-                server.executions.clear();
-            }
-        };
-        let reply = async {
-            while let Some(bytes) = output.recv().await {
-                replied.send((arrival(), bytes)).unwrap();
-            }
-        };
-        let write = async {
-            while let Some((at, bytes)) = replies.recv().await {
-                sleep_until(at).await;
-                drop(outgoing.write_all(&bytes).await);
-            }
-        };
-        tokio::select! {
-            biased;
-            () = read => {}
-            () = execute => {}
-            () = reply => {}
-            () = write => {}
-        }
-    }
 }
 
 /// Returns warmed-up managers: their connections are open, and the server has cached the scripts.

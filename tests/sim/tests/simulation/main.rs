@@ -10,6 +10,8 @@
 mod bursts;
 mod conformance;
 mod observer;
+mod remote;
 mod script_bugs;
 mod seeds;
 mod server;
+mod stalls;
