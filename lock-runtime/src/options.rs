@@ -206,8 +206,8 @@ impl CallOptions {
         self
     }
 
-    /// Adapts the options for a job that was enqueued `age` ago: the worker waits for the lock as
-    /// with `on_conflict = "retry"`.
+    /// Adapts the options for a job that has been first for its key for `age`: the worker waits for
+    /// the lock as with `on_conflict = "retry"`.
     #[cfg(feature = "queue")]
     pub(crate) const fn for_job(mut self, age: Duration) -> Self {
         self.stopped_by = StoppedBy::Library;

@@ -184,3 +184,35 @@ async fn cancelled_jobs_do_not_pile_up_in_wait_queue() {
     drop(guard);
     assert!(timeout(ms(1_000), hold(&locks, 7)).await.is_ok());
 }
+
+#[tokio::test]
+async fn waiting_calls_go_before_next_job_of_backlog() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        for _ in 0..3 {
+            let job = crate::functions::ship(&shop, 7, "job".into(), Action::Gate);
+            locks.queue().enqueue(job).await.unwrap();
+        }
+        let worker = shop.work(locks);
+        shop.until_running(1).await;
+        let callers = join_all([(); 3].map(|()| fixture.builder().connect())).await;
+        let call = async |locks: &Result<LockManager, _>| {
+            let request = locks.as_ref().unwrap().lock(key(7)).wait(TIMEOUT);
+            // The next job has time to take its position.
+            let body = async {
+                sleep(ms(300)).await;
+                shop.started().len()
+            };
+            request.run(body).await.unwrap()
+        };
+        let mut calls = Box::pin(join_all(callers.iter().map(call)));
+        let all_wait = async || locks.inspect(key(7)).await.unwrap().unwrap().waiters() == 3;
+        poll_until(&mut calls, eventually("the calls wait", TIMEOUT, all_wait)).await;
+        // A request's delay makes its waiter look older or younger.
+        poll_until(&mut calls, sleep(ms(1_000))).await;
+        shop.open_gate(3);
+        assert_eq!(calls.await, [1; 3]);
+        worker.stop().await;
+    })
+    .await;
+}

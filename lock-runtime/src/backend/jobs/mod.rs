@@ -150,7 +150,7 @@ pub(crate) struct LeasedJob {
     pub(crate) missed_slots: u32,
     /// True if the job still has its [digest](NewJob::digest).
     pub(crate) coalesces: bool,
-    /// The time since the job was enqueued, or since the time for which it was scheduled.
+    /// The time since the job became the first of its group.
     pub(crate) age: Duration,
     /// True if an earlier lease of this job has expired, so the job may have killed a worker.
     pub(crate) is_suspect: bool,

@@ -11,7 +11,6 @@ use super::job_lease::JobLease;
 use super::slots::{Slot, Slots};
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::backend::{BackendResult, BoxFuture};
-use crate::holder::Holder;
 use crate::jobs::declare::run::{RunReport, Runner};
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
@@ -78,17 +77,7 @@ impl Turn {
         }
         // The first try passes no waiter, so calls get their turns between the jobs of a backlog.
         let (mut lock, is_parked) = match self.manager.acquire(key.clone(), &options.wait(Duration::ZERO)).await {
-            Err(error) if error.is_conflict() => {
-                // The previous job's lock may outlast it. Each job of a backlog would join the
-                // queue during that time, ahead of all newer calls.
-                let outlasts = options.hold_at_least.is_some() || error.holder().and_then(Holder::open_tie).is_some();
-                let options = if outlasts {
-                    options.for_job(Duration::ZERO)
-                } else {
-                    options
-                };
-                (self.wait_for_lock(key, options).await?, true)
-            }
+            Err(error) if error.is_conflict() => (self.wait_for_lock(key, options).await?, true),
             acquired => (acquired?, false),
         };
         if !self.has_slot() {

@@ -60,6 +60,7 @@ pub(super) struct StoredJob {
     pub(super) payload: String,
     pub(super) digest: Option<String>,
     pub(super) stored: u64,
+    /// When the job became the first of its group.
     pub(super) first_due: u64,
     pub(super) due: u64,
     pub(super) delay: Duration,
@@ -149,7 +150,7 @@ impl JobTable {
         if due > now {
             self.schedule(new.id, job);
         } else {
-            self.append(new.id, job);
+            self.append(new.id, job, now);
         }
         EnqueueReply::Stored
     }
@@ -168,14 +169,15 @@ impl JobTable {
         while let Some(first) = self.scheduled.first_entry().filter(|first| first.key().0 <= now) {
             let id = first.remove();
             if let Some(job) = self.jobs.remove(&id) {
-                self.append(id, job);
+                self.append(id, job, now);
             }
         }
     }
 
-    fn append(&mut self, id: Uuid, mut job: StoredJob) {
+    fn append(&mut self, id: Uuid, mut job: StoredJob, now: u64) {
         self.sequence += 1;
         (job.sequence, job.phase) = (self.sequence, JobPhase::Waiting { head: None });
+        job.first_due = now;
         let group = self.groups.entry(job.group.clone()).or_default();
         group.insert(job.sequence, id);
         let is_first = group.len() == 1;
@@ -239,7 +241,10 @@ impl JobTable {
             self.groups.remove(&job.group);
             return;
         };
-        if matches!(self.phase(next), Some(JobPhase::Waiting { head: None })) {
+        if let Some(job) = self.jobs.get_mut(&next)
+            && matches!(job.phase, JobPhase::Waiting { head: None })
+        {
+            job.first_due = now;
             self.make_head(next, now);
         }
     }
@@ -303,7 +308,7 @@ impl JobTable {
             error: None,
             ..job
         };
-        self.append(id, again);
+        self.append(id, again, now);
         true
     }
 

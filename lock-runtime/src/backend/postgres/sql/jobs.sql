@@ -73,7 +73,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, clock timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  UPDATE job SET is_first = true, ready_at = clock
+  UPDATE job SET is_first = true, ready_at = clock, first_due_at = clock_timestamp()
   WHERE id = (SELECT CASE WHEN NOT is_first THEN id END FROM job
     WHERE job_group = of_group ORDER BY is_first DESC, position, stored_at LIMIT 1)
     AND position <= coalesce(first_overdue(of_group), position);

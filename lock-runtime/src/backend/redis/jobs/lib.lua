@@ -9,7 +9,8 @@
 --   - previous: id of the preceding job in the group, if any
 --   - digest: with `coalesce`, a hash of the call, until the job first starts
 --   - stalls: number of leases that expired without using an attempt
---   - first_due: the time for which the job was scheduled, if any
+--   - first_due: when the job became the first of its group, if that was after `stored`. Until
+--     then, the time for which it was scheduled, if any.
 --   - if scheduled: scheduled, its member in the two sets of scheduled jobs
 --   - if running: token, worker, lease (ms), started
 --   - if parked: parked, with the token, worker and lease. The job is indexed as a waiting job.
@@ -143,6 +144,8 @@ local function append(id, record)
   record.previous = last or nil
   if last then
     redis.call('HSET', NEXTS, last, id)
+  elseif record.stored < now then
+    record.first_due = now
   end
   wait(id, record, not last)
   return not last
@@ -230,7 +233,7 @@ local function leave(id, record, how)
     return false
   end
   local next_record = read(after)
-  next_record.previous = nil
+  next_record.previous, next_record.first_due = nil, now
   write(after, next_record)
   -- The job goes behind those of other groups, so that a long group delays none of them.
   redis.call('ZADD', HEADS, now, after)
