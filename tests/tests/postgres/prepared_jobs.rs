@@ -193,3 +193,55 @@ async fn statement_refuses_time_for_function_with_coalesce() {
         assert_says(run(job).await.unwrap_err().as_db_error().unwrap(), "hold_at_least");
     }
 }
+
+#[tokio::test]
+async fn enqueue_behind_overdue_job_of_transaction_wakes_worker() {
+    let fixture = Fixture::postgres().await;
+    let (locks, sent) = (fixture.manager(), Sent::default());
+    let scene = async {
+        let run = async |id, text: &str| {
+            let ticket = locks
+                .queue()
+                .enqueue(send(locks, &sent, id, text.to_owned()))
+                .await
+                .unwrap();
+            within(TIMEOUT, "the job", locks.queue().wait(ticket)).await.unwrap();
+        };
+        run(2, "warm-up").await;
+        // Let the worker's last poll pass.
+        tokio::time::sleep(SECOND).await;
+        let job = PreparedJob::new(send(locks, &sent, 1, "first".to_owned())).unwrap();
+        let (job, client) = (job.delay(SECOND / 10), session(fixture.url(), "").await);
+        client
+            .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+            .await
+            .unwrap();
+        tokio::time::sleep(SECOND / 5).await;
+        run(1, "second").await;
+    };
+    let worker = locks.worker().state(locks.clone()).state(sent.clone());
+    worker.poll_interval(LONG).run_until(scene).await.unwrap();
+    assert_eq!(*sent.lock().unwrap(), ["warm-up", "first", "second"]);
+}
+
+#[tokio::test]
+async fn poll_admits_no_more_jobs_of_burst_than_it_can_lease() {
+    let fixture = Fixture::postgres().await;
+    let (locks, sent) = (fixture.manager(), Sent::default());
+    let client = session(fixture.url(), "").await;
+    for id in 0..200 {
+        let job = PreparedJob::new(send(locks, &sent, id, String::new())).unwrap();
+        let job = if id % 2 == 0 { job.delay(SECOND / 100) } else { job };
+        client
+            .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+            .await
+            .unwrap();
+    }
+    let worker = locks.worker().state(locks.clone()).state(sent.clone()).concurrency(1);
+    let has_run = lock_tests::eventually("a job", TIMEOUT, async || !sent.lock().unwrap().is_empty());
+    worker.run_until(has_run).await.unwrap();
+    let admitted: usize = sql(&fixture, "SELECT count(*) FROM distributed_lock.job WHERE NOT is_new")
+        .parse()
+        .unwrap();
+    assert!(admitted <= 4 * (sent.lock().unwrap().len() + 2), "{admitted}");
+}

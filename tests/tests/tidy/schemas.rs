@@ -3,7 +3,11 @@
 use crate::{files, read};
 
 /// Each version, with the hash of its SQL. Add a pair for a change, and never edit one.
-const POSTGRES: &[(u32, &str)] = &[(11, "5bfd30102dbfe0ee"), (12, "7e9ed1506af76468")];
+const POSTGRES: &[(u32, &str)] = &[
+    (11, "5bfd30102dbfe0ee"),
+    (12, "7e9ed1506af76468"),
+    (13, "e15a09734d1ae565"),
+];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 
 #[test]

@@ -67,9 +67,9 @@ BEGIN
     AND position > after AND position <= clock ORDER BY is_first DESC, position LIMIT 1);
 END $$;
 
--- Makes the group's oldest job the next to run (`is_first`). Returns false if the group is empty or
--- already has a next job. The job goes behind those of other groups, so that a long group delays
--- none of them. If an overdue job comes before it, `admit_scheduled` calls this again.
+-- Makes the group's oldest job the next to run (`is_first`). The job goes behind those of other
+-- groups, so that a long group delays none of them. If an overdue job comes before it, `lease_jobs`
+-- calls this again. Returns true if the workers have something new to do.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, clock timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -77,7 +77,7 @@ BEGIN
   WHERE id = (SELECT CASE WHEN NOT is_first THEN id END FROM job
     WHERE job_group = of_group ORDER BY is_first DESC, position, stored_at LIMIT 1)
     AND position <= coalesce(first_overdue(of_group), position);
-  RETURN FOUND;
+  RETURN FOUND OR first_overdue(of_group) IS NOT NULL;
 END $$;
 
 -- Adds a new job to its namespace's job count, and clears `is_new`. If the job's group has no job
@@ -157,24 +157,6 @@ BEGIN
     tried = 0, stalls = 0, cause = NULL, error = NULL
   WHERE id = job_id;
   PERFORM admit(job_id, due);
-END $$;
-
--- Lets the scheduled jobs that are due join their groups: at most 100, because other requests wait.
-CREATE OR REPLACE FUNCTION distributed_lock.admit_scheduled(queue text, clock timestamptz)
-RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-  j record;
-BEGIN
-  FOR j IN
-    SELECT id, is_new, due_at FROM job WHERE namespace = queue AND state = 'scheduled'
-      AND state_at <= clock AND is_free(tableoid, ctid, xmax)
-    ORDER BY state_at, position, stored_at LIMIT 100
-  LOOP
-    IF NOT j.is_new THEN
-      PERFORM add_to_count(queue, 'scheduled', -1);
-    END IF;
-    PERFORM append(j.id, j.due_at);
-  END LOOP;
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.describe_job(j distributed_lock.job, clock timestamptz)
@@ -270,6 +252,7 @@ DECLARE
   dead jsonb[] := expire_jobs(request, queue, clock);
   bytes_left bigint := request->'max_bytes';
   j distributed_lock.job;
+  admitted record;
   new_token uuid;
   chosen uuid;
   is_parked boolean;
@@ -277,13 +260,31 @@ DECLARE
   unsupported jsonb[] := '{}';
   tokens uuid[] := ARRAY(SELECT jsonb_array_elements_text(request->'tokens'));
   ready uuid[];
+  max_admitted integer := greatest(cardinality(tokens), 32);
+  room integer;
 BEGIN
-  PERFORM admit_scheduled(queue, clock);
+  -- Stop admitting jobs when enough can be leased. In a burst, more would delay all other requests.
+  room := cardinality(tokens);
+  FOR admitted IN
+    SELECT id, is_new, due_at FROM job WHERE namespace = queue AND state = 'scheduled'
+      AND state_at <= clock AND is_free(tableoid, ctid, xmax)
+    ORDER BY state_at, position, stored_at LIMIT max_admitted
+  LOOP
+    EXIT WHEN room = 0;
+    IF NOT admitted.is_new THEN
+      PERFORM add_to_count(queue, 'scheduled', -1);
+    END IF;
+    PERFORM append(admitted.id, admitted.due_at);
+    room := room - (SELECT count(*) FILTER (WHERE is_first) FROM job WHERE id = admitted.id);
+  END LOOP;
+  room := cardinality(tokens);
   FOR chosen IN
     SELECT id FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
-    ORDER BY first_due_at LIMIT 100
+    ORDER BY first_due_at LIMIT max_admitted
   LOOP
+    EXIT WHEN room = 0;
     PERFORM admit(chosen, clock);
+    room := room - (SELECT count(*) FILTER (WHERE is_first) FROM job WHERE id = chosen);
   END LOOP;
   -- Search only once, because a search passes all the dead rows that an old snapshot keeps.
   ready := ARRAY(SELECT wanted::uuid FROM jsonb_array_elements_text(request->'supported') wanted
