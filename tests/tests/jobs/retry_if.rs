@@ -1,8 +1,11 @@
 //! `retry_if`: errors that no retry can cure.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use lock_runtime::jobs::FailureReason;
 use lock_runtime::{LockManager, distributed_lock};
-use lock_tests::each_backend;
+use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, each_backend, eventually, on_each_server};
 
 use crate::functions::ship_no_retry;
 use crate::support::{Action, Shop, ShopError, WorkerTask, fail, until_dead, until_done};
@@ -40,4 +43,25 @@ async fn error_after_unnoticed_loss_of_lease_is_retried() {
         worker.stop().await;
     })
     .await;
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn outage_that_costs_no_lease_does_not_overrule_permanent_error(backend: Backend) {
+    #[distributed_lock(key = "invalid", on_conflict = "queue", retry_delay = "1ms", retry_if = |_| false)]
+    async fn validate(#[state] proxy: &Arc<Proxy>) -> Result<(), ShopError> {
+        proxy.refuse(true);
+        proxy.cut();
+        Err(ShopError::Refused("invalid".to_owned()))
+    }
+    let server = backend.start();
+    let (direct, proxy) = (Fixture::on(&*server).await, Arc::new(Proxy::to(&*server)));
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let ticket = locks.queue().enqueue(validate(&proxy)).await.unwrap();
+    let worker = WorkerTask::start(locks.worker().state(Arc::clone(&proxy)));
+    eventually("the outage", TIMEOUT, async || proxy.refused() > 0).await;
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    proxy.refuse(false);
+    assert_eq!(until_dead(direct.manager(), ticket).await.attempts_made(), 1);
+    worker.stop().await;
 }

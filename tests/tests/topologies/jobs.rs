@@ -151,3 +151,31 @@ async fn call_does_not_pass_due_job_during_slot_migration() {
     worker.await.unwrap().unwrap();
     assert_eq!(shop.ran(), [0, 1, 2]);
 }
+
+#[tokio::test]
+async fn jobs_whose_locks_are_on_hung_node_give_up_their_slots() {
+    let mut cluster = ClusterGroup::start();
+    let shop = Shop::at(&cluster.url()).await;
+    let queue_node = cluster.node_of("{queue:lock:}");
+    let hung = (queue_node + 1) % 3;
+    let on = |node| {
+        let jobs = (0..).map(|number: u32| number.to_string());
+        jobs.filter(|job| cluster.node_of(&format!("lock:job:{job}")) == node)
+            .take(4)
+            .collect::<Vec<_>>()
+    };
+    for (job, number) in on(hung).into_iter().zip([0; 4]).chain([(on(queue_node).remove(0), 1)]) {
+        shop.locks.queue().enqueue(ship(&shop, job, number)).await.unwrap();
+    }
+    cluster.pause(hung);
+    let has_run = eventually("the last job", TIMEOUT, async || shop.ran() == [1]);
+    let worker = shop.locks.worker().state(shop.clone()).concurrency(4);
+    let worker = worker.run_until(std::future::pending::<()>());
+    // The first tries fail only after more than four seconds.
+    within(
+        std::time::Duration::from_secs(3),
+        "a slot",
+        lock_tests::poll_until(worker, has_run),
+    )
+    .await;
+}

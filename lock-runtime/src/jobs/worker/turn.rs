@@ -1,5 +1,6 @@
 //! [`Turn`]: takes a leased job to the start of its body, for which it needs its lock and a slot.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -11,6 +12,7 @@ use super::job_lease::JobLease;
 use super::slots::{Slot, Slots};
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::backend::{BackendResult, BoxFuture};
+use crate::error::LockError;
 use crate::jobs::declare::run::{RunReport, Runner};
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
@@ -22,6 +24,9 @@ use crate::sync::Mutex;
 
 /// How long a job holds its lock idle while it waits for a slot.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// How long a job keeps its slot while the server of its lock does not answer.
+const FIRST_TRY_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The bounds of the delay after which a job comes back that had to stop waiting, before jitter.
 const RETURN_DELAY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(7_500));
@@ -68,6 +73,14 @@ impl Turn {
         drop(slot);
     }
 
+    async fn free_slot_after(&self, delay: Duration) -> Infallible {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        self.free_slot();
+        pending().await
+    }
+
     async fn begin(&self, computed: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
         let (job, options) = (&self.job, options.for_job(self.job.age));
         // The worker lacks the caller's context, such as a task-local tenant.
@@ -76,7 +89,13 @@ impl Turn {
             super::telemetry::other_key(&self.manager.0.context, job, &computed);
         }
         // The first try passes no waiter, so calls get their turns between the jobs of a backlog.
-        let (mut lock, is_parked) = match self.manager.acquire(key.clone(), &options.wait(Duration::ZERO)).await {
+        let at_once = options.wait(Duration::ZERO);
+        let first_try = tokio::select! {
+            biased;
+            tried = self.manager.acquire(key.clone(), &at_once) => tried,
+            never = self.free_slot_after(FIRST_TRY_TIMEOUT) => match never {},
+        };
+        let (mut lock, is_parked) = match first_try {
             Err(error) if error.is_conflict() => (self.wait_for_lock(key, options).await?, true),
             acquired => (acquired?, false),
         };
@@ -107,17 +126,12 @@ impl Turn {
     async fn wait_for_lock(&self, key: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
         // A busy worker might never have a slot at the moment when a busy lock is granted. So a job
         // that has missed one keeps its slot at first, and twice as long after each miss.
-        let free_slot = async {
-            if let Some(doublings) = self.job.missed_slots.checked_sub(1) {
-                sleep(Duration::from_secs(2_u64.saturating_pow(doublings))).await;
-            }
-            self.free_slot();
-            pending().await
-        };
+        let doublings = self.job.missed_slots.checked_sub(1);
+        let keeps_slot = Duration::from_secs(doublings.map_or(0, |doublings| 2_u64.saturating_pow(doublings)));
         // All branches are cancel safe.
         tokio::select! {
             biased;
-            never = free_slot => never,
+            never = self.free_slot_after(keeps_slot) => match never {},
             recalled = self.lease.park(&self.job.group) => Err(recalled.map_or_else(RunReport::from, |()| self.returned())),
             lock = self.manager.acquire(key, &options.wait_forever()) => Ok(lock?),
         }
@@ -167,11 +181,13 @@ impl Runner for Turn {
         Box::pin(async {
             // A lost lease is always retried. The body may have met the loss before any renewal, as
             // a refused fencing token or tie.
-            if let Some(lock) = self.lock.get()
-                && lock.extend().await.is_ok()
-            {
-                self.has_permanent_error.store(true, Ordering::Relaxed);
+            let Some(lock) = self.lock.get() else { return };
+            // An outage ends, or it costs the lease.
+            let mut extended = lock.extend().await;
+            while extended.as_ref().is_err_and(LockError::is_unavailable) {
+                extended = lock.extend().await;
             }
+            self.has_permanent_error.store(extended.is_ok(), Ordering::Relaxed);
         })
     }
 }
