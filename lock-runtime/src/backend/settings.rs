@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::net::credentials::Credentials;
+use super::net::resolver::Resolver;
 use super::net::stream::Network;
 use super::net::tls::{Tls, TlsClient};
 use crate::error::LockError;
@@ -29,6 +30,7 @@ pub(crate) struct BackendSettings {
     /// True for the CLI's manager, which never acquires locks. Its server account may therefore
     /// have fewer permissions than an application needs.
     pub(crate) is_operator: bool,
+    pub(crate) resolver: Resolver,
     /// A simulated network for tests, or `None` to use the operating system's network.
     pub(crate) network: Option<Arc<dyn Network>>,
 }
@@ -45,6 +47,7 @@ impl Default for BackendSettings {
             min_replicas: 0,
             turns_for_pollers: None,
             is_operator: false,
+            resolver: Resolver::default(),
             network: None,
         }
     }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::unconstrained;
+use tokio::time::Instant;
 use tracing::instrument::WithSubscriber;
 
 use super::LockManagerBuilder;
+use crate::backend::net::resolver::Resolver;
 use crate::backend::url;
 use crate::context::{ManagerContext, default_owner};
 use crate::error::LockError;
@@ -39,6 +41,12 @@ impl LockManagerBuilder {
     /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`]. The message says how to fix the
     /// setting.
     pub fn connect_lazy(self) -> Result<LockManager, LockError> {
+        self.build(Resolver::default())
+    }
+
+    /// Clones of a builder cannot share a resolver, because it runs on the manager's own runtime.
+    fn build(mut self, resolver: Resolver) -> Result<LockManager, LockError> {
+        self.settings.resolver = resolver;
         let invalid = |option, reason: &str| LockError::invalid_option(None, option, reason);
         check_ttl(self.settings.default_ttl).map_err(|reason| invalid("default_ttl", &reason))?;
         if self.default_wait > Some(MAX_DURATION) {
@@ -96,14 +104,18 @@ impl LockManagerBuilder {
     /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting is wrong, or
     /// [`LockError::Unavailable`] if the backend cannot be used. The message gives the cause. The
     /// error is returned within 5 s, unless a PostgreSQL URL sets a longer `connect_timeout`, or
-    /// [`credentials`](Self::credentials) is slow.
+    /// [`credentials`](Self::credentials) or a DNS lookup is slow. A lookup may take 30 s.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe: if the future is dropped, the connection is closed.
     pub async fn connect(self) -> Result<LockManager, LockError> {
+        self.connect_with(Resolver::default()).await
+    }
+
+    async fn connect_with(self, resolver: Resolver) -> Result<LockManager, LockError> {
         let credentials = self.settings.credentials.clone();
-        let manager = self.connect_lazy()?;
+        let manager = self.build(resolver.clone())?;
         let credentials = credentials.filter(|_| !manager.0.context.capabilities.is_in_process);
         let backend = Arc::clone(&manager.0.context.backend);
         let background = manager.0.background(&Key::from(""))?;
@@ -113,6 +125,15 @@ impl LockManagerBuilder {
             // timeout. The check then uses the cached credentials.
             if let Some(credentials) = credentials {
                 drop(credentials.fetch().await);
+            }
+            // A slow lookup outlasts the check. There can be two in a row: of the URL's host, and
+            // of the server that it names.
+            for _ in 0..2 {
+                let began = Instant::now();
+                match backend.check(CONNECT_TIMEOUT).await {
+                    Err(error) if error.is_unavailable() && resolver.has_delayed(began).await => {}
+                    checked => return checked,
+                }
             }
             backend.check(CONNECT_TIMEOUT).await
         };
@@ -141,7 +162,7 @@ impl LockManager {
     /// [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the user, the password or
     /// the database, or [`LockError::Unavailable`] if no server replies. The message names the part
     /// of the URL to check. The error is returned within 5 s, unless a PostgreSQL URL sets a longer
-    /// `connect_timeout`.
+    /// `connect_timeout`, or a DNS lookup is slow. A lookup may take 30 s.
     ///
     /// # Cancel safety
     ///
@@ -192,5 +213,72 @@ fn has_complete_hash_tag(namespace: &str) -> bool {
     match namespace.split_once('{') {
         None => true,
         Some((_, rest)) => rest.find('}').is_some_and(|end| end > 0),
+    }
+}
+
+#[cfg(all(test, feature = "__all_tests"))]
+mod tests {
+    use tokio::net::{TcpListener, UnixStream};
+
+    use super::*;
+
+    fn slow_resolver() -> Resolver {
+        Resolver::with(|host| {
+            Box::pin(async move {
+                tokio::time::sleep(Duration::from_secs(8)).await;
+                match &*host {
+                    "slow.test" => Ok(vec![([127, 0, 0, 1], 0).into()]),
+                    _ => Err(std::io::Error::other("the name server failed")),
+                }
+            })
+        })
+    }
+
+    async fn assert_waits_for_lookup(url: String) {
+        let builder = |host| LockManager::builder().url(url.replace("127.0.0.1", host));
+        let connect = async {
+            let locks = builder("slow.test").connect_with(slow_resolver()).await.unwrap();
+            locks.lock("connected").run(async {}).await.unwrap();
+        };
+        let call = async {
+            let locks = builder("slow.test").build(slow_resolver()).unwrap();
+            let error = locks.lock("lazy").try_acquire().await.unwrap_err();
+            assert!(error.to_string().contains("DNS lookup of `slow.test`"), "{error}");
+            locks
+                .lock("lazy")
+                .wait(Duration::from_secs(60))
+                .run(async {})
+                .await
+                .unwrap();
+        };
+        let fail = async {
+            let error = builder("other.test").connect_with(slow_resolver()).await.unwrap_err();
+            assert!(error.to_string().contains("the name server failed"), "{error}");
+        };
+        tokio::join!(connect, call, fail);
+    }
+
+    #[tokio::test]
+    async fn slow_lookup_of_redis_is_waited_for() {
+        let server = crate::backend::redis::test_server::Server::start();
+        // The server listens only on a Unix socket.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (url, path) = (
+            format!("redis://{}", listener.local_addr().unwrap()),
+            server.url().replace("unix://", ""),
+        );
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut upstream = UnixStream::connect(&path).await.unwrap();
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut upstream).await });
+            }
+        });
+        assert_waits_for_lookup(url).await;
+    }
+
+    #[tokio::test]
+    async fn slow_lookup_of_postgres_is_waited_for() {
+        let database = lock_test_postgres::TestDatabase::new();
+        assert_waits_for_lookup(database.url()).await;
     }
 }

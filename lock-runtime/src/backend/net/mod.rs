@@ -1,6 +1,7 @@
 //! What all backends need to reach a server: URLs, sockets, TLS and credentials.
 
 pub(crate) mod credentials;
+pub(crate) mod resolver;
 pub(crate) mod socket;
 #[cfg_attr(
     not(feature = "__simulation"),

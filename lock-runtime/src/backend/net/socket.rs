@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 
+use super::resolver::Resolver;
 use super::stream::Stream;
 
 pub(crate) enum TcpError {
@@ -46,14 +47,17 @@ impl Default for Keepalive {
 
 /// Connects to all addresses of `host` concurrently, and returns the first connection that
 /// succeeds.
-pub(crate) async fn tcp(host: &str, port: u16, keepalive: Keepalive) -> Result<Box<dyn Stream>, TcpError> {
-    let addresses = lookup_host((host, port)).await.map_err(TcpError::UnknownHost)?;
-    let connecting: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
-    if connecting.is_empty() {
-        return Err(TcpError::UnknownHost(io::Error::other(
-            "the DNS lookup returned no IP address",
-        )));
-    }
+pub(crate) async fn tcp(
+    resolver: &Resolver,
+    host: &str,
+    port: u16,
+    keepalive: Keepalive,
+) -> Result<Box<dyn Stream>, TcpError> {
+    let addresses = resolver.resolve(host).await.map_err(TcpError::UnknownHost)?;
+    let connecting = addresses.into_iter().map(|mut address| {
+        address.set_port(port);
+        Box::pin(TcpStream::connect(address))
+    });
     let (stream, _) = select_ok(connecting).await.map_err(TcpError::Unreachable)?;
     set_keepalive(&stream, keepalive).map_err(TcpError::Unreachable)?;
     Ok(Box::new(stream))

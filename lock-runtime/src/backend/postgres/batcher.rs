@@ -24,6 +24,7 @@ use super::lock_requests::Request;
 use super::schema;
 use super::statements::{Batch, Encoded};
 use super::subscriptions::Subscriptions;
+use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_ended};
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
@@ -55,6 +56,7 @@ pub(super) struct Connector {
     pub(super) direct: Option<Vec<Endpoint>>,
     /// `None` for the CLI's manager, which does not install the schema or register a namespace.
     pub(super) namespace: Option<String>,
+    pub(super) resolver: Resolver,
     pub(super) topics: Arc<Subscriptions>,
     pub(super) background: RuntimeRef,
     /// Counts reconnects. A reconnect may mean a failover that lost locks, so the manager renews
@@ -196,6 +198,7 @@ struct Queued {
 /// A handle to await the reply to a request that is queued in a [`Batcher`] or running on the
 /// server.
 pub(crate) struct PendingReply {
+    resolver: Resolver,
     deadline: Deadline,
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Receiver<BackendResult<Value>>,
@@ -227,6 +230,7 @@ impl Batcher {
         };
         requests.send(request).map_err(|_| runtime_ended())?;
         Ok(PendingReply {
+            resolver: self.connector.resolver.clone(),
             deadline,
             is_taken,
             reply,
@@ -256,7 +260,11 @@ impl PendingReply {
     pub(super) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
         match self.deadline.limit(&mut self.reply).await {
             Ok(Ok(reply)) => json::decode(reply?).ok_or_else(unreadable_reply),
-            _ if self.withdraw() => Err(no_reply(Applied::NotSent)),
+            _ if self.withdraw() => {
+                let failure = no_reply(Applied::NotSent);
+                let reason = self.resolver.slow_lookup().unwrap_or(failure.reason);
+                Err(BackendError { reason, ..failure })
+            }
             _ => Err(no_reply(Applied::Unknown)),
         }
     }

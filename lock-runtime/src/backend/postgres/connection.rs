@@ -94,7 +94,11 @@ impl Connection {
         let mut attempts = FuturesUnordered::new();
         for endpoint in endpoints {
             let limit = longest.min(endpoint.connect_timeout.unwrap_or(longest));
-            attempts.push(timeout(limit, Self::open_one(endpoint, login.as_ref(), topics)));
+            let open = Self::open_one(endpoint, login.as_ref(), topics);
+            attempts.push(async move {
+                endpoint.until_resolved().await;
+                timeout(limit, open).await
+            });
         }
         let mut reported = no_reply(Applied::No);
         while let Some(attempt) = attempts.next().await {

@@ -18,6 +18,7 @@ use super::parameters::{Parameters, user_file};
 use super::password_file::PasswordFile;
 use super::ssl_mode::{Encryption, Handshake, SharedEncryption, TlsSettings};
 use crate::backend::net::credentials::{Credentials, Login};
+use crate::backend::net::resolver::Resolver;
 use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::crypto_provider;
@@ -37,6 +38,7 @@ pub(super) struct Endpoint {
     /// A host name, an IP address, or the directory of a Unix socket.
     address: String,
     port: u16,
+    resolver: Resolver,
     keepalive: Keepalive,
     /// The parameter `connect_timeout`, unless it is missing or 0.
     pub(super) connect_timeout: Option<Duration>,
@@ -75,6 +77,7 @@ impl Endpoint {
         let endpoint = |Server { address, host, port }| Self {
             address: address.to_owned(),
             port,
+            resolver: settings.resolver.clone(),
             keepalive,
             connect_timeout,
             encryption: if is_socket(address) {
@@ -89,6 +92,14 @@ impl Endpoint {
             has_warned_of_plaintext: Arc::default(),
         };
         Ok(servers.into_iter().map(endpoint).collect())
+    }
+
+    /// Waits for the lookup of the host, which has a timeout of its own. Connecting reports its
+    /// error.
+    pub(super) async fn until_resolved(&self) {
+        if !is_socket(&self.address) {
+            drop(self.resolver.resolve(&self.address).await);
+        }
     }
 
     pub(super) async fn login(&self) -> BackendResult<Option<Login>> {
@@ -193,7 +204,7 @@ impl Endpoint {
             };
             socket::unix(Path::new(&format!("{directory}/.s.PGSQL.{}", self.port))).await
         } else {
-            let connected = socket::tcp(&self.address, self.port, self.keepalive).await;
+            let connected = socket::tcp(&self.resolver, &self.address, self.port, self.keepalive).await;
             connected.map_err(|(TcpError::UnknownHost(error) | TcpError::Unreachable(error))| error)
         };
         connected.map_err(|error| self.unreachable(error))

@@ -153,6 +153,7 @@ impl PostgresBackend {
             endpoints,
             direct: direct.map_err(|error| invalid_option("notifications_url", error.to_string()))?,
             namespace: (!settings.is_operator).then(|| settings.namespace.clone()),
+            resolver: settings.resolver.clone(),
             ..Connector::default()
         });
         let database = Database {

@@ -34,7 +34,7 @@ mod scripts;
 mod server_check;
 mod subscriptions;
 #[cfg(all(test, feature = "__all_tests"))]
-mod test_server;
+pub(crate) mod test_server;
 #[cfg(all(test, feature = "__all_tests"))]
 mod tests;
 
@@ -139,7 +139,7 @@ impl RedisBackend {
     ) -> Self {
         let is_sharded = Arc::default();
         let locator: Arc<dyn ServerLocator> = HealthChecked::new(locator, settings, Some(&is_sharded));
-        let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background);
+        let server = ReplicatedServer::new(Arc::clone(&locator), &settings.resolver, &data_loss_epoch, &background);
         let topology = Topology::single(server, is_sharded);
         Self::new(topology, locator, data_loss_epoch, background, settings)
     }

@@ -26,13 +26,13 @@ pub(super) fn started(backend: RedisBackend) -> RedisBackend {
 
 /// A server without persistence that listens on a Unix socket in a temporary directory. It is
 /// killed on drop.
-pub(super) struct Server {
+pub(crate) struct Server {
     process: Child,
     folder: TempDir,
 }
 
 impl Server {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let folder = tempfile::Builder::new().prefix("lock").tempdir().unwrap();
         let program = std::env::var_os("REDIS_SERVER").unwrap_or_else(|| "redis-server".into());
         let mut command = Command::new(program);
@@ -70,7 +70,7 @@ impl Server {
         self.folder.path().join(name)
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("unix://{}", self.path("redis.sock").display())
     }
 

@@ -261,6 +261,7 @@ impl ClusterShared {
         };
         let node = ReplicatedServer::new(
             (self.add_check)(Arc::new(locator)),
+            &endpoint.resolver,
             &self.data_loss_epoch,
             &self.background,
         );

@@ -24,6 +24,7 @@ use super::endpoint::{Endpoint, Opened, ServerLocator};
 use super::error::no_reply;
 use super::native_commands::NativeCommands;
 use super::url;
+use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
 use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
@@ -41,6 +42,7 @@ pub(crate) struct Connections(Arc<ConnectionsShared>);
 
 pub(crate) struct ConnectionsShared {
     locator: Arc<dyn ServerLocator>,
+    resolver: Resolver,
     /// Counts failovers. `None` if the server cannot change.
     failover_epoch: Option<watch::Receiver<u64>>,
     /// Signals that the server may have lost its data. It is incremented on each reconnect, because
@@ -62,12 +64,14 @@ pub(crate) struct ConnectionsShared {
 impl Connections {
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
+        resolver: Resolver,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: RuntimeRef,
     ) -> Self {
         Self(Arc::new(ConnectionsShared {
             failover_epoch: locator.failover_epoch(),
             locator,
+            resolver,
             data_loss_epoch,
             background,
             current: Mutex::new(None),
@@ -217,7 +221,7 @@ impl ConnectionsShared {
         let failure = no_reply("connecting to", Applied::NotSent);
         let last_error = self.last_error.lock().clone();
         BackendError {
-            reason: last_error.unwrap_or(failure.reason),
+            reason: self.resolver.slow_lookup().or(last_error).unwrap_or(failure.reason),
             ..failure
         }
     }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::batch::Batcher;
 use super::error::{classify, is_login_refused, no_reply, redis_error, without_login};
 use crate::backend::net::credentials::{ANSWER_LIFETIME, Credentials};
+use crate::backend::net::resolver::Resolver;
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
 use crate::backend::net::tls::{self, TlsClient};
@@ -42,6 +43,7 @@ pub(crate) struct Endpoint {
     pub(super) login: RedisConnectionInfo,
     /// Provides the user and password for each new connection.
     pub(super) credentials: Option<Credentials>,
+    pub(super) resolver: Resolver,
     /// A simulated network for tests. If `None`, the operating system's sockets are used.
     pub(super) network: Option<Arc<dyn Network>>,
 }
@@ -110,10 +112,19 @@ impl Endpoint {
         }
     }
 
+    /// Waits for the lookup of the host, which has a timeout of its own. Connecting reports its
+    /// error.
+    pub(super) async fn until_resolved(&self) {
+        if let (Address::Tcp { host, .. }, None) = (&self.address, &self.network) {
+            drop(self.resolver.resolve(host).await);
+        }
+    }
+
     pub(crate) async fn open(&self) -> BackendResult<Opened> {
         let last_attempt = Instant::now() + CONNECT_TIMEOUT - ANSWER_LIFETIME;
         loop {
             let login = self.login().await?;
+            self.until_resolved().await;
             match self.open_multiplexed(&login, Instant::now() + CONNECT_TIMEOUT).await {
                 // During a password rotation, the callback may briefly return the old password.
                 Err(failure)
@@ -197,7 +208,7 @@ impl Endpoint {
             Address::Tcp { host, port } => {
                 let connected = match &self.network {
                     Some(network) => network.connect(host, *port).await.map_err(TcpError::Unreachable),
-                    None => socket::tcp(host, *port, socket::Keepalive::default()).await,
+                    None => socket::tcp(&self.resolver, host, *port, socket::Keepalive::default()).await,
                 };
                 connected.map_err(|error| match error {
                     TcpError::UnknownHost(error) => {

@@ -12,6 +12,7 @@ use super::connection_pool::Connections;
 use super::endpoint::ServerLocator;
 use super::reply;
 use super::script::ScriptCall;
+use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
@@ -27,10 +28,18 @@ pub(crate) struct ReplicatedServer {
 impl ReplicatedServer {
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
+        resolver: &Resolver,
         data_loss_epoch: &Arc<watch::Sender<u64>>,
         background: &RuntimeRef,
     ) -> Self {
-        let connections = || Connections::new(Arc::clone(&locator), Arc::clone(data_loss_epoch), background.clone());
+        let connections = || {
+            Connections::new(
+                Arc::clone(&locator),
+                resolver.clone(),
+                Arc::clone(data_loss_epoch),
+                background.clone(),
+            )
+        };
         Self {
             connections: connections(),
             confirmed: connections(),

@@ -85,6 +85,9 @@ impl Sentinels {
     /// Returns the master that most sentinels report, so that one stale or hanging sentinel cannot
     /// decide the result.
     async fn master(&self) -> BackendResult<(String, u16)> {
+        // The time for votes begins when the first sentinel can be asked.
+        let lookups = self.sentinels.iter().flatten().map(Endpoint::until_resolved);
+        lookups.collect::<FuturesUnordered<_>>().next().await;
         let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
         let query = |sentinel| query_master(sentinel, &self.service);
         let mut replies: FuturesUnordered<_> = self.sentinels.iter().map(query).collect();

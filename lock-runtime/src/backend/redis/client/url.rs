@@ -55,6 +55,7 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
         tls,
         login,
         credentials: settings.credentials.clone(),
+        resolver: settings.resolver.clone(),
         network: settings.network.clone(),
     })
 }

@@ -1,0 +1,173 @@
+//! Looks up host names. A lookup can take longer than a connection attempt, so attempts share it.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::Shared;
+use tokio::time::{Instant, timeout};
+
+use crate::backend::BoxFuture;
+use crate::sync::Mutex;
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// A lookup that takes longer is the likely cause of a timeout.
+const SLOW_LOOKUP: Duration = Duration::from_secs(1);
+/// Lets the steps of one connection attempt use the same answer.
+const MIN_LIFETIME: Duration = Duration::from_millis(100);
+
+type LookUp = fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
+
+/// The lookups of one manager, by host name.
+#[derive(Clone)]
+pub(crate) struct Resolver {
+    look_up: LookUp,
+    lookups: Arc<Mutex<HashMap<String, Lookup>>>,
+}
+
+#[derive(Clone)]
+struct Lookup {
+    began: Instant,
+    answer: Shared<BoxFuture<'static, Answer>>,
+}
+
+#[derive(Clone)]
+struct Answer {
+    addresses: Result<Vec<SocketAddr>, Arc<io::Error>>,
+    took: Duration,
+}
+
+impl Lookup {
+    /// A failover can change an address, so an answer is kept only as far as it was slow to get.
+    /// It must outlast one more lookup, because an attempt needs a sentinel and then the master.
+    fn is_current(&self) -> bool {
+        self.answer.peek().is_none_or(|answer| {
+            let lifetime = match answer.addresses {
+                Ok(_) => (answer.took * 2).clamp(MIN_LIFETIME, LOOKUP_TIMEOUT),
+                Err(_) => MIN_LIFETIME,
+            };
+            self.began.elapsed() < answer.took + lifetime
+        })
+    }
+}
+
+impl Default for Resolver {
+    fn default() -> Self {
+        Self::with(|host| Box::pin(async { Ok(tokio::net::lookup_host((host, 0)).await?.collect()) }))
+    }
+}
+
+impl Resolver {
+    pub(crate) fn with(look_up: LookUp) -> Self {
+        let lookups = Arc::default();
+        Self { look_up, lookups }
+    }
+
+    /// Returns the addresses of `host`, with port 0. If this is cancelled, the lookup goes on.
+    pub(crate) async fn resolve(&self, host: &str) -> io::Result<Vec<SocketAddr>> {
+        let answer = {
+            let mut lookups = self.lookups.lock();
+            lookups.retain(|_, lookup| lookup.is_current());
+            let lookup = lookups.entry(host.to_owned()).or_insert_with(|| self.start(host));
+            lookup.answer.clone()
+        };
+        answer
+            .await
+            .addresses
+            .map_err(|error| io::Error::new(error.kind(), error))
+    }
+
+    fn start(&self, host: &str) -> Lookup {
+        let (began, found) = (Instant::now(), (self.look_up)(host.to_owned()));
+        let answer = async move {
+            let addresses = match timeout(LOOKUP_TIMEOUT, found).await {
+                Ok(Ok(addresses)) if addresses.is_empty() => {
+                    Err(io::Error::other("the DNS lookup returned no IP address"))
+                }
+                Ok(addresses) => addresses,
+                Err(_) => Err(io::Error::other(format!(
+                    "the DNS lookup got no answer within {LOOKUP_TIMEOUT:?}"
+                ))),
+            };
+            let (addresses, took) = (addresses.map_err(Arc::new), began.elapsed());
+            Answer { addresses, took }
+        };
+        let answer = answer.boxed().shared();
+        tokio::spawn(answer.clone());
+        Lookup { began, answer }
+    }
+
+    /// Describes a slow lookup that is still running, for the error of a caller that has timed out.
+    pub(crate) fn slow_lookup(&self) -> Option<String> {
+        let lookups = self.lookups.lock();
+        let is_slow = |lookup: &Lookup| lookup.answer.peek().is_none() && lookup.began.elapsed() > SLOW_LOOKUP;
+        let (host, _) = lookups.iter().find(|(_, lookup)| is_slow(lookup))?;
+        Some(format!(
+            "the DNS lookup of `{host}` has not been answered yet; check the name server, or use an IP address"
+        ))
+    }
+
+    /// Waits for all lookups. Returns true if a slow one has ended after `since`.
+    pub(crate) async fn has_delayed(&self, since: Instant) -> bool {
+        let lookups: Vec<_> = self.lookups.lock().values().cloned().collect();
+        let mut has_delayed = false;
+        for Lookup { began, answer } in lookups {
+            let took = answer.await.took;
+            has_delayed |= took > SLOW_LOOKUP && began + took > since;
+        }
+        has_delayed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU16, Ordering};
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// A host's name is the milliseconds that its lookup takes. Each answer has another port.
+    fn resolver() -> Resolver {
+        static LOOKUPS: AtomicU16 = AtomicU16::new(0);
+        Resolver::with(|host| {
+            Box::pin(async move {
+                sleep(Duration::from_millis(host.parse().unwrap())).await;
+                Ok(vec![([127, 0, 0, 1], LOOKUPS.fetch_add(1, Ordering::Relaxed)).into()])
+            })
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_attempt_leaves_its_lookup_to_next_one() {
+        let (resolver, began) = (resolver(), Instant::now());
+        timeout(SLOW_LOOKUP * 3, resolver.resolve("5000")).await.unwrap_err();
+        assert!(resolver.slow_lookup().unwrap().contains("DNS lookup of `5000`"));
+        resolver.resolve("5000").await.unwrap();
+        assert_eq!((began.elapsed(), resolver.slow_lookup()), (SLOW_LOOKUP * 5, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_slow_answer_is_kept_for_a_while() {
+        for (host, seconds, is_kept) in [
+            ("10", 1, false),
+            ("5000", 9, true),
+            ("5000", 11, false),
+            ("20000", 31, false),
+        ] {
+            let resolver = resolver();
+            let first = resolver.resolve(host).await.unwrap();
+            sleep(Duration::from_secs(seconds)).await;
+            assert_eq!(resolver.resolve(host).await.unwrap() == first, is_kept, "{host}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lookup_without_answer_fails_by_name() {
+        let error = resolver().resolve("31000").await.unwrap_err();
+        assert_eq!(error.to_string(), "the DNS lookup got no answer within 30s");
+    }
+}
