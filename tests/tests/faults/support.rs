@@ -53,7 +53,9 @@ pub(crate) async fn through_proxy(server: &dyn Server) -> (Proxy, LockManager) {
         .await
         .unwrap();
     // Loads the scripts and opens the connections, so that a fault hits the intended request.
-    manager.lock("warm-up").run(async {}).await.unwrap();
+    // `run` would return before its release is answered.
+    let guard = manager.lock("warm-up").acquire().await.unwrap();
+    guard.release().await.unwrap();
     (proxy, manager)
 }
 
