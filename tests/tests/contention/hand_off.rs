@@ -135,6 +135,9 @@ async fn after_hand_offs(
         let mut waiters = std::collections::VecDeque::from([start_waiter(short_lease())]);
         until_queued(server, 1).await;
         waiters.extend((0..5).map(|_| start_waiter(short_lease())));
+        // The grant reserves a fencing token for each call that the server knows of.
+        let all_wait = async || other.inspect("job").await.unwrap().unwrap().waiters() == 6;
+        eventually("all calls wait", TIMEOUT, all_wait).await;
         guard.release().await.unwrap();
         let mut guard = soon("the first", waiters.pop_front().unwrap()).await.unwrap();
         let first_token = token(&other).await;
