@@ -203,3 +203,24 @@ async fn resent_force_release_does_not_affect_next_holder() {
     next.release().await.expect("the next holder still has its lock");
     drop(first);
 }
+
+#[on_each_server]
+#[tokio::test]
+async fn renewal_arriving_after_result_does_not_shorten_hold_at_least(backend: Backend) {
+    let (server, proxy, manager) = behind_proxy(backend).await;
+    let request = manager.lock("job").ttl(ms(3_000));
+    let body = async {
+        // This loads the script, so that a late renewal has an effect.
+        until_renewed(&lock_runtime::current().unwrap()).await;
+        // The next renewal follows the result on its stalled connection.
+        tokio::time::sleep(ms(700)).await;
+        proxy.hold_back();
+        Ok::<_, ()>(())
+    };
+    request.hold_at_least(LONG).run_once(LONG, body).await.unwrap().unwrap();
+    // Let the manager repeat its release first.
+    tokio::time::sleep(ms(4_000)).await;
+    proxy.let_through();
+    tokio::time::sleep(ms(500)).await;
+    assert!(server.remaining("lock:job").unwrap() > LONG / 2);
+}

@@ -9,7 +9,10 @@ local replies = {}
 for i = 1, count do
   local held = redis.pcall('GET', KEYS[i])
   if is_held_by(held, ARGV[i]) then
-    replies[i] = redis.call('PEXPIRE', KEYS[i], ARGV[count + i] or ARGV[count + 1])
+    -- A renewal that arrives after its release must not shorten `hold_at_least`.
+    local ttl = ARGV[count + i] or ARGV[count + 1]
+    local lasts_longer = redis.call('PTTL', KEYS[i]) > tonumber(ttl)
+    replies[i] = lasts_longer and 1 or redis.call('PEXPIRE', KEYS[i], ttl)
   elseif held == false then
     replies[i] = 0
   else

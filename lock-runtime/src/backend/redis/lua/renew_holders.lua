@@ -13,7 +13,8 @@ for i = 1, #ARGV / 2 do
     -- expiry. A server that is out of memory rejects ZADD, unless the script has already written
     -- something.
     redis.call('PEXPIRE', holders, ttl)
-    redis.call('ZADD', holders, now + ttl, value)
+    -- As in renew.lua, never shorten a hold.
+    redis.call('ZADD', holders, math.max(now + ttl, tonumber(valid_until)), value)
     end_with_last(lock, holders, now)
     replies[i] = 1
   elseif held == false or is_together then
