@@ -77,8 +77,8 @@ pub(super) fn execute(data: &mut View<'_>, command: &[Vec<u8>]) -> Reply {
         ("zadd", [key, score, member]) => reply(zadd(data, key, score, member)),
         ("zrem", [key, member]) => reply(data.zrem(key, member).map(|removed| Reply::Int(removed.into()))),
         ("zscore", [key, member]) => reply(data.zscore(key, member).map(|score| score.map_or(Reply::Nil, number))),
-        ("zcard", [key]) => reply(data.zrange(key).map(|members| count(members.iter()))),
-        ("zrange" | "zrevrange", [key, from, to, options @ ..]) => reply(data.zrange(key).and_then(|mut all| {
+        ("zcard", [key]) => reply(data.zcard(key).map(|members| count(0..members))),
+        ("zrange" | "zrevrange", [key, from, to, options @ ..]) => reply(data.zrange(key, ..).and_then(|mut all| {
             if name == "zrevrange" {
                 all.reverse();
             }
@@ -181,8 +181,7 @@ fn scores(least: &[u8], most: &[u8]) -> Result<(f64, f64), String> {
 
 fn zrangebyscore(data: &mut View<'_>, key: &[u8], least: &[u8], most: &[u8]) -> Result<Reply, String> {
     let (least, most) = scores(least, most)?;
-    let mut members = data.zrange(key)?;
-    members.retain(|(_, score)| (least..=most).contains(score));
+    let members = data.zrange(key, least..=most)?;
     Ok(texts(members.into_iter().map(|(member, _)| member).collect()))
 }
 

@@ -1,6 +1,7 @@
 //! The sorted set commands that holder sets and wait queues need.
 
 use std::collections::BTreeMap;
+use std::ops::RangeBounds;
 
 use super::store::{Value, View, WRONG_TYPE};
 
@@ -72,16 +73,20 @@ impl View<'_> {
         Ok(self.sorted_set(key)?.and_then(|set| set.get(member).copied()))
     }
 
-    /// Returns all members with their scores, ordered by score.
-    pub(super) fn zrange(&mut self, key: &[u8]) -> Result<Vec<(Vec<u8>, f64)>, String> {
-        let mut members: Vec<_> = self.sorted_set(key)?.cloned().unwrap_or_default().into_iter().collect();
-        let rank = |member: &[u8]| token_of(member).and_then(|token| self.token_ranks.get(token));
-        // The sort is stable, so members without a token stay in the order of their bytes.
-        members.sort_by(|one, other| {
-            one.1
-                .total_cmp(&other.1)
-                .then_with(|| rank(&one.0).cmp(&rank(&other.0)))
-        });
+    pub(super) fn zcard(&mut self, key: &[u8]) -> Result<usize, String> {
+        Ok(self.sorted_set(key)?.map_or(0, |set| set.len()))
+    }
+
+    /// Returns the members with `scores`, ordered by score.
+    pub(super) fn zrange(&mut self, key: &[u8], scores: impl RangeBounds<f64>) -> Result<Vec<(Vec<u8>, f64)>, String> {
+        let all = self.sorted_set(key)?.into_iter().flat_map(|set| set.iter());
+        let wanted = all.filter(|(_, score)| scores.contains(*score));
+        let mut members: Vec<_> = wanted.map(|(member, score)| (member.clone(), *score)).collect();
+        // Both sorts are stable, so members without a token stay in the order of their bytes.
+        members.sort_by(|one, other| one.1.total_cmp(&other.1));
+        for ties in members.chunk_by_mut(|one, other| one.1.total_cmp(&other.1).is_eq()) {
+            ties.sort_by_cached_key(|(member, _)| token_of(member).and_then(|token| self.token_ranks.get(token)));
+        }
         Ok(members)
     }
 }
