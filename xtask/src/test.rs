@@ -42,6 +42,10 @@ const NODE_REDLOCK: [&str; 2] = ["redlock@5.0.0-beta.2", "ioredis@5.8.2"];
 /// The tests mostly wait, for a ttl or for a server. `.config/nextest.toml` has the same number.
 const THREADS: &str = "12";
 
+/// The same for the other suites, whose servers and processes need more CPU time. Six keep two
+/// cores busy, so more would only make each test slower.
+const HEAVY_THREADS: &str = "6";
+
 /// Runs the main suites, and the unit tests and doctests of `packages`.
 ///
 /// # Errors
@@ -76,7 +80,7 @@ pub(crate) fn plain_cargo(shell: &Shell) -> Result<()> {
 pub(crate) fn other_suites(shell: &Shell) -> Result<()> {
     let programs = [REDIS, POSTGRES, PGBOUNCER, OPENSSL, BROWSER, PROMETHEUS];
     packages::missing(shell, &programs.concat()).provide(shell)?;
-    let mut command = test_runner(shell, WORKSPACE);
+    let mut command = heavy_test_runner(shell);
     // `cargo test` cannot leave out a target, so it repeats those of `run`.
     if has_nextest(shell) {
         let main_suites = MAIN_SUITES.map(|suite| format!("binary_id(lock-tests::{suite})"));
@@ -94,7 +98,7 @@ pub(crate) fn other_suites(shell: &Shell) -> Result<()> {
 /// When a server is missing, or a test fails.
 pub(crate) fn faults_on_postgres(shell: &Shell) -> Result<()> {
     packages::missing(shell, &[REDIS, POSTGRES].concat()).provide(shell)?;
-    with_postgres(shell, test_runner(shell, WORKSPACE).args(["--", ON_POSTGRES]))
+    with_postgres(shell, heavy_test_runner(shell).args(["--", ON_POSTGRES]))
 }
 
 /// Installs redis-py and node-redlock into the target directory, and runs the tests against them.
@@ -126,6 +130,16 @@ fn test_runner(shell: &Shell, packages: &[&str]) -> Command {
     let mut command = shell.cargo(["nextest", "run"]);
     // Otherwise nextest spawns an extra process for each test, only to handle Ctrl-Z.
     command.env("NEXTEST_DOUBLE_SPAWN", "0").args(packages);
+    command
+}
+
+fn heavy_test_runner(shell: &Shell) -> Command {
+    let mut command = test_runner(shell, WORKSPACE);
+    for variable in ["NEXTEST_TEST_THREADS", "RUST_TEST_THREADS"] {
+        if std::env::var_os(variable).is_none() {
+            command.env(variable, HEAVY_THREADS);
+        }
+    }
     command
 }
 

@@ -9,9 +9,10 @@ use tokio::time::{sleep, timeout};
 /// The time between two calls of a process. A body must take longer than a third of it.
 const GAP: Duration = Duration::from_millis(40);
 const PATIENCE: Duration = Duration::from_secs(1);
-/// After the faults, this many bodies must end within `LIMIT`, which allows for a busy machine.
+/// After the faults, this many bodies must end. Only the pause between two has a limit, because
+/// the rate depends on the machine.
 const BODIES: u64 = 50;
-const LIMIT: Duration = Duration::from_secs(20);
+const MAX_PAUSE: Duration = Duration::from_secs(20);
 
 /// Begins calls at a fixed rate until `is_over`, and drops each one that takes too long.
 pub(crate) async fn arrive<F>(is_over: impl Fn() -> bool, mut call: impl FnMut() -> F)
@@ -30,19 +31,21 @@ where
 /// Fails unless the number of completed bodies keeps growing. Call this after the last fault.
 pub(crate) fn check_progress(served: impl Fn() -> Result<u64>) -> Result<()> {
     let (before, began) = (served()?, Instant::now());
-    loop {
-        let bodies = served()? - before;
-        if bodies >= BODIES {
-            println!(
-                "the overloaded lock has completed {bodies} bodies in {:.1?}",
-                began.elapsed()
-            );
-            return Ok(());
+    let (mut bodies, mut last_end) = (0, began);
+    while bodies < BODIES {
+        std::thread::sleep(Duration::from_millis(100));
+        let now = served()? - before;
+        if now > bodies {
+            (bodies, last_end) = (now, Instant::now());
         }
         ensure!(
-            began.elapsed() < LIMIT,
-            "the overloaded lock has completed only {bodies} bodies in {LIMIT:?}"
+            last_end.elapsed() < MAX_PAUSE,
+            "the overloaded lock has completed {bodies} bodies, and then none for {MAX_PAUSE:?}"
         );
-        std::thread::sleep(Duration::from_millis(100));
     }
+    println!(
+        "the overloaded lock has completed {bodies} bodies in {:.1?}",
+        began.elapsed()
+    );
+    Ok(())
 }

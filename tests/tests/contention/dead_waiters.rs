@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use lock_runtime::{LockManager, LockRequest};
-use lock_tests::{Backend, Fixture, SOON, TIMEOUT, each_backend, on_each_server, spawn, within};
+use lock_tests::{Backend, Fixture, SOON, TIMEOUT, each_backend, on_each_server, poll_until, spawn, within};
 
 use crate::contender::Contender;
 use crate::support::{
@@ -160,9 +160,8 @@ async fn dropping_unpolled_first_waiter_unblocks_others() {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
         let mut first = Box::pin(request(&locks).acquire());
-        assert!(tokio::time::timeout(ms(100), first.as_mut()).await.is_err());
+        poll_until(first.as_mut(), until_processes_wait(&fixture, 1)).await;
         let waiters: Vec<_> = (0..4).map(|_| start_waiter(request(&locks))).collect();
-        until_processes_wait(&fixture, 1).await;
         guard.release().await.unwrap();
         let others = spawn(assert_all_acquire(TIMEOUT, waiters));
         tokio::time::sleep(ms(100)).await;

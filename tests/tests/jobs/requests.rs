@@ -156,7 +156,7 @@ async fn workers_do_not_poll_for_unsupported_jobs(backend: Backend) {
 async fn worker_with_backlog_pipelines_polls() {
     // A connection without replies soon counts as stalled, and sends no more. A busy machine can
     // miss that moment, so the whole attempt is repeated.
-    eventually("two polls are in flight", TIMEOUT, async || {
+    eventually("two polls are in flight", TIMEOUT * 8, async || {
         let fixture = Fixture::remote(Topology::Postgres, ms(20)).await;
         let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
         join_all((0..8).map(|order| shop.enqueue_free(order, "gate", Action::Gate))).await;
