@@ -35,7 +35,7 @@ use crate::key::{Key, Keys};
 /// }
 /// assert_eq!(advice(&LockError::conflict("order:7")), "this body did not run, so try again later");
 /// ```
-#[derive(Debug, Clone, thiserror::Error)]
+#[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
     /// Another caller holds the lock. The body did not run. Retry later, or let the call wait with
@@ -268,15 +268,46 @@ pub enum LockError {
     },
 }
 
+/// Shows the message with its remedy, because `unwrap` and `main` print an error in this form.
+impl fmt::Debug for LockError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct(match self {
+            Self::Conflict { .. } => "Conflict",
+            Self::Unavailable { .. } => "Unavailable",
+            Self::Lost { .. } => "Lost",
+            Self::Reentered { .. } => "Reentered",
+            Self::NoManager { .. } => "NoManager",
+            Self::AlreadyInstalled => "AlreadyInstalled",
+            Self::InvalidKey { .. } => "InvalidKey",
+            Self::InvalidUrl { .. } => "InvalidUrl",
+            Self::InvalidOption { .. } => "InvalidOption",
+            Self::WrongType { .. } => "WrongType",
+            #[cfg(feature = "queue")]
+            Self::QueueFull { .. } => "QueueFull",
+            #[cfg(feature = "queue")]
+            Self::JobTooLarge { .. } => "JobTooLarge",
+            #[cfg(feature = "queue")]
+            Self::Unstorable { .. } => "Unstorable",
+            Self::Unsupported { .. } => "Unsupported",
+            #[cfg(feature = "once")]
+            Self::ResultMismatch { .. } => "ResultMismatch",
+            #[cfg(feature = "once")]
+            Self::UnreadableResult { .. } => "UnreadableResult",
+            #[cfg(feature = "queue")]
+            Self::InvalidWorker { .. } => "InvalidWorker",
+            Self::ShutDown { .. } => "ShutDown",
+        });
+        fields.field("message", &self.to_string());
+        if let Some(source) = self.source() {
+            fields.field("source", &source);
+        }
+        fields.finish()
+    }
+}
+
 /// Keeps a field out of the public API, because a variant cannot have private fields.
 #[derive(Clone)]
 pub struct Private<T>(pub(crate) T);
-
-impl<T: fmt::Debug> fmt::Debug for Private<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// The shared cause of a [`LockError`]. Unlike a bare `Arc`, it is no `Error` itself, so `source()`
 /// returns the original, which can be downcast.
@@ -623,34 +654,6 @@ impl fmt::Display for LostReason {
     }
 }
 
-pub(crate) fn panic_message(payload: &(dyn std::any::Any + Send)) -> Option<&str> {
-    let literal = payload.downcast_ref::<&str>().copied();
-    literal.or_else(|| payload.downcast_ref::<String>().map(String::as_str))
-}
-
-/// Shortens the error of a job to what the server should keep.
-pub(crate) fn storable(text: &str) -> String {
-    const MAX_BYTES: usize = 4 * 1024;
-    if text.len() <= MAX_BYTES {
-        return text.to_owned();
-    }
-    let end = (0..=MAX_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
-    format!("{}…", &text[..end])
-}
-
-/// Returns the message followed by its source chain, skipping sources whose text is already
-/// included.
-pub(crate) fn with_sources<E: std::error::Error + ?Sized>(error: &E) -> String {
-    let mut text = error.to_string();
-    for source in std::iter::successors(error.source(), |&error| error.source()) {
-        let source = source.to_string();
-        if !text.contains(&source) {
-            text.extend([": ", &source]);
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -666,6 +669,15 @@ mod tests {
     fn clone_has_the_original_source() {
         let error = LockError::backend(None, "no reply", Some(std::io::Error::other("reset").into()));
         assert!(error.clone().source().unwrap().is::<std::io::Error>());
+    }
+
+    #[test]
+    fn unwrap_shows_variant_and_remedy() {
+        let text = format!("{:?}", LockError::NoManager { key: None });
+        assert!(
+            text.starts_with("NoManager") && text.contains("`set_default`"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -72,6 +72,7 @@ mod election;
 #[cfg(feature = "once")]
 mod encoding;
 mod error;
+mod error_text;
 mod fence;
 mod guard;
 #[cfg(any(doc, doctest))]

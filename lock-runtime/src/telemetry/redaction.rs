@@ -5,7 +5,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::error::{LockError, with_sources};
+use crate::error::LockError;
+use crate::error_text::with_sources;
 use crate::key::Key;
 
 /// True once any manager of this process has `redact_keys`.
