@@ -14,14 +14,16 @@ use syn::{Expr, Ident, LitStr, Path, Token, token};
 /// All options, in the order of the documentation.
 pub(crate) const OPTIONS: [&str; 24] = [
     "key",
-    "keys",
     "ttl",
     "on_conflict",
     "wait",
+    "once",
+    "error",
+    "manager",
+    "keys",
     "backoff",
     "shared",
     "permits",
-    "once",
     "fingerprint",
     "retry_delay",
     "retry_if",
@@ -34,9 +36,43 @@ pub(crate) const OPTIONS: [&str; 24] = [
     "on_lost",
     "compensate",
     "reentrant",
-    "error",
-    "manager",
     "crate",
+];
+
+/// Options, each with the names that other lock and job libraries give it.
+const SYNONYMS: [(&str, &[&str]); 9] = [
+    ("key", &["name", "id", "lock_name", "lock_key", "resource"]),
+    (
+        "ttl",
+        &[
+            "lease",
+            "lease_time",
+            "expire",
+            "expiry",
+            "expiration",
+            "duration",
+            "lock_at_most_for",
+        ],
+    ),
+    (
+        "on_conflict",
+        &["policy", "strategy", "retry", "skip", "queue", "blocking"],
+    ),
+    (
+        "wait",
+        &[
+            "wait_time",
+            "max_wait",
+            "wait_timeout",
+            "acquire_timeout",
+            "lock_timeout",
+        ],
+    ),
+    ("shared", &["read", "read_only"]),
+    ("permits", &["concurrency", "limit", "semaphore"]),
+    ("once", &["idempotent", "cache"]),
+    ("renew", &["heartbeat", "watchdog", "auto_renew", "extend"]),
+    ("hold_at_least", &["lock_at_least_for", "min_hold"]),
 ];
 
 /// The parsed options. If an option has an invalid value, its field stays empty, and only its name
@@ -147,7 +183,19 @@ fn unknown_option(name: &str) -> String {
              later, write `queue.enqueue(call).delay(…)`"
                 .to_owned()
         }
-        _ => format!("unknown option `{name}`{}", suggest(name, "options are", OPTIONS)),
+        "timeout" => {
+            "unknown option `timeout`: to limit the wait for the lock, write `wait`, with `on_conflict = \"retry\"`; \
+             to limit the body, write `max_hold`"
+                .to_owned()
+        }
+        "max_attempts" | "retries" | "max_retries" | "retry_count" => format!(
+            "unknown option `{name}`: for how often a job may run, write `attempts`; a call with \
+             `on_conflict = \"retry\"` is limited by time, with `wait`"
+        ),
+        _ => match SYNONYMS.iter().find(|(_, others)| others.contains(&name)) {
+            Some((option, _)) => format!("unknown option `{name}`: write `{option}`"),
+            None => format!("unknown option `{name}`{}", suggest(name, "options are", OPTIONS)),
+        },
     }
 }
 
@@ -305,6 +353,18 @@ mod tests {
     /// Returns the tokens in a group without delimiters, as `macro_rules!` passes a metavariable.
     fn grouped(tokens: TokenStream) -> TokenStream {
         TokenTree::Group(Group::new(Delimiter::None, tokens)).into()
+    }
+
+    #[test]
+    fn name_from_other_library_gets_our_option() {
+        for (name, ours) in [
+            ("timeout", "`wait`"),
+            ("max_attempts", "`attempts`"),
+            ("lease_time", "`ttl`"),
+        ] {
+            let message = unknown_option(name);
+            assert!(message.contains(ours) && !message.contains("`coalesce`"), "{message}");
+        }
     }
 
     #[test]

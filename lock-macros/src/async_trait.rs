@@ -5,7 +5,8 @@
 use crate::body::{Body, BoxedBlock, Form};
 use crate::params::{Param, ParamKind};
 use crate::patterns::bindings;
-use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
+use crate::syntax::plain;
+use proc_macro2::{Delimiter, Group, Ident, TokenStream, TokenTree};
 use quote::quote;
 use syn::parse::Parser;
 use syn::{GenericArgument, Pat, Path, PathArguments, ReturnType, Signature, Type, TypeParamBound};
@@ -51,26 +52,33 @@ pub(crate) fn unwrap(sig: &Signature, statements: TokenStream, params: &mut [Par
 /// `let (a, b) = { let __arg1 = __arg1; __arg1 };`.
 fn take_patterns(statements: TokenStream, params: &mut [Param]) -> TokenStream {
     let trees: Vec<TokenTree> = statements.into_iter().collect();
-    let is_end = |tree: &TokenTree| matches!(tree, TokenTree::Punct(punct) if punct.as_char() == ';');
-    let mut rest = TokenStream::new();
-    for statement in trees.split_inclusive(is_end) {
-        if take_pattern(statement, params).is_none() {
-            rest.extend(allow_unused_parameter(statement));
-        }
-    }
-    rest
+    let rest = trees
+        .split_inclusive(is_semicolon)
+        .filter(|statement| take_pattern(statement, params).is_none());
+    rest.flatten().cloned().collect()
 }
 
-/// `#[async_trait]` moves each parameter into the block with `let id = id;`. That variable would
-/// cause a warning if only the key uses the parameter.
-fn allow_unused_parameter(statement: &[TokenTree]) -> TokenStream {
-    let (before, last) = statement.split_at(statement.len().saturating_sub(5));
-    let is_move = matches!(
-        last,
-        [keyword, TokenTree::Ident(name), _, TokenTree::Ident(value), _] if is_keyword(keyword, "let") && name == value
-    );
-    let allow = is_move.then(|| quote!(#[allow(unused_variables)]));
-    quote!(#(#before)* #allow #(#last)*)
+/// `#[async_trait]` moves each parameter into the block with `let id = id;`. This allows the new
+/// variable to be unused if it is among the `variables` of the options.
+pub(crate) fn allow_unused(statements: &TokenStream, variables: &[Ident]) -> TokenStream {
+    let trees: Vec<TokenTree> = statements.clone().into_iter().collect();
+    let allow_in = |statement: &[TokenTree]| {
+        let start = statement.iter().position(|tree| is_keyword(tree, "let"));
+        let (attributes, rest) = statement.split_at(start.unwrap_or_default());
+        let is_move = matches!(
+            rest,
+            [_, TokenTree::Ident(name), _, TokenTree::Ident(value), _]
+            | [_, _, TokenTree::Ident(name), _, TokenTree::Ident(value), _]
+                if start.is_some() && name == value && variables.iter().any(|it| plain(it) == plain(name))
+        );
+        let allow = is_move.then(|| quote!(#[allow(unused_variables)]));
+        quote!(#(#attributes)* #allow #(#rest)*)
+    };
+    trees.split_inclusive(is_semicolon).map(allow_in).collect()
+}
+
+fn is_semicolon(tree: &TokenTree) -> bool {
+    matches!(tree, TokenTree::Punct(punct) if punct.as_char() == ';')
 }
 
 /// Restores the pattern of one parameter. Returns `None` if the statement does not destructure a

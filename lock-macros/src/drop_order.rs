@@ -70,12 +70,6 @@ fn rename(typed: &PatType, hidden: &Ident) -> PatType {
     renamed
 }
 
-pub(crate) fn has_patterns(item: &Item) -> bool {
-    item.params
-        .iter()
-        .any(|param| matches!(param.kind, ParamKind::Pattern { .. }))
-}
-
 /// Generates two statements for each parameter whose pattern was moved out of the signature, such
 /// as `let __arg1_rest = __arg1; let (a, _) = __arg1_rest;`.
 ///
@@ -101,11 +95,15 @@ pub(crate) fn destructure_parameters(item: &Item) -> TokenStream {
     statements.collect()
 }
 
-/// Generates `let _ = &parameter;` for each parameter, so that the async block captures all of
-/// them. The last parameter comes first: captures are dropped in capture order, and Rust normally
-/// drops a function's parameters from last to first.
+/// Generates `let _ = &parameter;` for each parameter that may have a destructor, so that the async
+/// block captures it even if the body does not use it. The others are left alone, because lints
+/// take that statement for a use.
+///
+/// The last parameter comes first: captures are dropped in capture order, and Rust normally drops
+/// a function's parameters from last to first.
 pub(crate) fn capture_parameters(item: &Item) -> TokenStream {
-    item.params.iter().rev().map(capture).collect()
+    let params = item.params.iter().filter(|param| param.may_need_drop);
+    params.rev().map(capture).collect()
 }
 
 fn capture(param: &Param) -> TokenStream {

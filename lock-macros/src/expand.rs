@@ -10,8 +10,8 @@ use crate::item::Item;
 use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait, look_through};
 use crate::plan::{Compensation, Key, KeyPart, OncePlan, Plan};
 use crate::syntax::plain;
-use crate::tokens::{Private, constant, function_path, group, located, mixed, mixed_site, replace_content};
-use crate::{drop_order, erased_return_type, queue_expand, used_variables};
+use crate::tokens::{Private, Steps, constant, function_path, group, located, mixed, mixed_site, replace_content};
+use crate::{async_trait, drop_order, erased_return_type, queue_expand, unused_parameters, used_variables};
 use proc_macro2::{Delimiter, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use syn::{Expr, UnOp};
@@ -31,53 +31,10 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 
 /// Generates the new function body, which runs the user's statements under the lock.
 ///
-/// For most functions, the generated code is:
-///
 /// ```text
-/// let mut __call = call::<Ret>(&const { CallOptions::retry().site(..) });
-/// Call::manager(&mut __call, &(manager));           // with `manager`
-/// Call::part(&mut __call, "order:", &id);
-/// let __ttl: Duration = settings.ttl;               // with `ttl = settings.ttl`
-/// Call::set(&mut __call, CallOptions::ttl, __ttl);
-/// return Complete { call: &mut __call, body: pin!(Some(async move { .. })) }.await;
-/// ```
-///
-/// The body's locals and the parameters must be dropped before the lock is released. On
-/// cancellation, `__call`, which owns the lock, is dropped last because it is declared first. On
-/// completion, `Complete` drops the body before it releases the lock.
-///
-/// The body is passed as `Pin<&mut _>`, because passing it by value would store it twice in the
-/// function's future. Few statements, few types and a single `await` keep compile times low.
-fn wrap(plan: &Plan, item: &Item) -> TokenStream {
-    if plan.queue.is_some() || plan.compensation.is_some() || plan.once.is_some() || drop_order::has_patterns(item) {
-        return wrap_in_steps(plan, item);
-    }
-    let private = Private::of(plan);
-    let new_call = new_call(&private, plan, item);
-    let set_up = set_up(&private, plan, item);
-    let future = body_future(&private, item);
-    quote_spanned! {mixed_site()=>
-        let mut __call = #new_call;
-        #set_up
-        // `return` is needed: before edition 2024, the temporaries of a tail expression are dropped
-        // after the locals, so the body would outlive the lock.
-        return #private::Complete {
-            call: &mut __call,
-            body: ::core::pin::pin!(::core::option::Option::Some(#future)),
-        }
-        .await;
-    }
-}
-
-/// Like [`wrap`], but generates a separate statement for each step. Used for `compensate`, `once`,
-/// `on_conflict = "queue"`, and parameter patterns that the body destructures.
-///
-/// Output:
-///
-/// ```text
-/// let mut __call = Call::new(&const { CallOptions::retry().site(..) }, returns::<Ret>());
-/// let __ended;
+/// let mut __call = Call::new(&const { CallOptions::retry().site(..) });
 /// let __kept;                                       // with `compensate`
+/// let __output;
 /// {
 ///     let Point { x, .. } = __arg0;                 // for `ParamKind::Pattern`
 ///     __kept = (Clone::clone(&id),);                // with `compensate`
@@ -86,23 +43,43 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
 ///     let __ttl: Duration = settings.ttl;           // with `ttl = settings.ttl`
 ///     Call::set(&mut __call, CallOptions::ttl, __ttl);
 ///     let __body = pin!(async move { .. });
-///     __ended = Call::run(&mut __call, __body).await;
+///     __output = Call::run(&mut __call, __body).await;
 /// }
-/// let __output = Call::end(&mut __call, __ended).await;
-/// return __output;
+/// Call::end(&mut __call).await;
+/// return Call::output(&mut __call, __output, returns::<Ret>());
 /// ```
-/// The inner block ensures that the body is dropped before `Call::end` releases the lock.
 ///
-/// With `once`, `Call::run_once` replaces `Call::run`. With `on_conflict = "queue"`, `JobCall`
-/// replaces `Call`, and [`queue_expand::enter`] generates the statements that run the body.
-fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
+/// The body's locals and the parameters must be dropped before the lock is released. On
+/// cancellation, `__call`, which owns the lock, is dropped last because it is declared first. On
+/// completion, the inner block ends before `Call::end` releases the lock.
+///
+/// The body is passed as `Pin<&mut _>`, because passing it by value would store it twice in the
+/// function's future. Only one expression checks `Ret`, so that an unsupported return type causes
+/// only one compile error.
+fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     let private = Private::of(plan);
-    let queue = plan.queue.as_ref();
-    let call_type = call_path(&private, plan);
-    let items = queue.map(|queue| queue_expand::items(&private, queue, item));
     let options = call_options(&private, plan, item);
     let returns = returns(&private, plan, item);
-    let function = queue.map(|_| quote_spanned!(mixed_site()=> , &__DISTRIBUTED_LOCK_FUNCTION));
+    let future = body_future(&private, plan, item);
+    let steps = match (&plan.queue, &plan.once) {
+        (Some(queue), _) => queue_expand::steps(&private, queue, item, &options, &returns, &future),
+        (None, Some(once)) => once_steps(&private, once, item, &options, &returns, &future),
+        (None, None) => Steps {
+            begin: quote_spanned!(mixed_site()=> let mut __call = #private::Call::new(#options);),
+            run: quote_spanned! {mixed_site()=>
+                let __body = ::core::pin::pin!(#future);
+                __output = #private::Call::run(&mut __call, __body).await;
+            },
+            after_release: None,
+            output: quote_spanned!(mixed_site()=> #private::Call::output(&mut __call, __output, #returns)),
+        },
+    };
+    let Steps {
+        begin,
+        run,
+        after_release,
+        output,
+    } = steps;
 
     let destructure = drop_order::destructure_parameters(item);
     let compensation = plan.compensation.as_ref();
@@ -116,79 +93,87 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
         quote_spanned!(mixed_site()=> __kept = (#(#clones,)*);)
     });
     let set_up = set_up(&private, plan, item);
-    let future = body_future(&private, item);
-    let end = match compensation {
-        None => quote_spanned!(mixed_site()=> #call_type::end(&mut __call, __ended).await),
-        Some(compensation) => end_or_compensate(compensation, item, &call_type),
-    };
-    let run = match queue {
-        None => {
-            let run = match &plan.once {
-                None => quote_spanned!(mixed_site()=> #call_type::run(&mut __call, __body)),
-                Some(once) => run_once(&private, once, item),
-            };
-            let fingerprint = hash_fingerprint(&private, plan);
-            quote_spanned! {mixed_site()=>
-                #fingerprint
-                let __body = ::core::pin::pin!(#future);
-                __ended = #run.await;
-            }
-        }
-        Some(queue) => queue_expand::enter(&private, queue, &future),
-    };
+    let compensate = compensation.map(|compensation| compensate(&private, compensation, item));
     quote_spanned! {mixed_site()=>
-        #items
-        let mut __call = #call_type::new(#options, #returns #function);
-        let __ended;
+        #begin
         #declare_kept
+        let __output;
         {
             #destructure
             #keep
             #set_up
             #run
         }
-        // Do not make this a tail expression: before edition 2024, its temporaries would be dropped
-        // after the locals that they borrow.
-        let __output = #end;
-        #[allow(clippy::let_and_return, clippy::needless_return)]
-        return __output;
+        #private::Call::end(&mut __call).await;
+        #after_release
+        #compensate
+        #[allow(clippy::needless_return)]
+        return #output;
     }
 }
 
-/// Generates the call that runs the body of a function with the `once` option:
+/// Generates the steps of a function with the `once` option:
 ///
 /// ```text
-/// Call::run_once(&mut __call, result_codec::<Ret, _>(), Once { ttl, .. }, __body)
+/// let __codec = result_codec::<Ret, _>();
+/// ..
+///     let __once = Once { ttl, .. };
+///     let __body = pin!(async move { .. });
+///     Call::acquire_once(&mut __call, &__codec, __once).await;
+///     __output = Call::run(&mut __call, __body).await;
+///     Call::cache(&__call, &__codec, &__output);
+/// ..
+/// let __output = Call::cached_or(&mut __call, &__codec, __output);
 /// ```
-fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item) -> TokenStream {
+fn once_steps(
+    private: &Private<'_>,
+    once: &OncePlan,
+    item: &Item,
+    options: &TokenStream,
+    returns: &TokenStream,
+    future: &TokenStream,
+) -> Steps {
     let ty = erased_return_type::erased(item);
     let result_codec = quote_spanned!(output_span(item)=> #private::result_codec::<#ty, _>());
-    // Use the variables `__once` and `__fingerprint` instead of the user's expressions, whose
-    // parameters may already have moved into the body.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
-    let fingerprint = match once.fingerprint {
-        Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),
-        None => quote!(None),
-    };
+    let fingerprint = fingerprint(private, once);
     let formerly = &once.formerly;
-    let once = quote_spanned! {mixed_site()=>
-        #private::Once {
-            ttl: #ttl,
-            inner_item: {
-                const fn __here() {}
-                ::core::any::type_name_of_val(&__here)
-            },
-            formerly: &[#(#formerly),*],
-            fingerprint: ::core::option::Option::#fingerprint,
-        }
-    };
-    quote_spanned!(mixed_site()=> #private::Call::run_once(&mut __call, #result_codec, #once, __body))
+    Steps {
+        // `returns` comes first, because its error for a wrong type then hides that of the codec.
+        begin: quote_spanned! {mixed_site()=>
+            let mut __call = #private::Call::new(#options);
+            let __returns = #returns;
+            let __codec = #result_codec;
+        },
+        // The options come first, because their parameters then move into the body.
+        run: quote_spanned! {mixed_site()=>
+            let __once = #private::Once {
+                ttl: #ttl,
+                inner_item: {
+                    const fn __here() {}
+                    ::core::any::type_name_of_val(&__here)
+                },
+                formerly: &[#(#formerly),*],
+                fingerprint: #fingerprint,
+            };
+            let __body = ::core::pin::pin!(#future);
+            #private::Call::acquire_once(&mut __call, &__codec, __once).await;
+            __output = #private::Call::run(&mut __call, __body).await;
+            #private::Call::cache(&__call, &__codec, &__output);
+        },
+        after_release: Some(quote_spanned! {mixed_site()=>
+            let __output = #private::Call::cached_or(&mut __call, &__codec, __output);
+        }),
+        output: quote_spanned!(mixed_site()=> #private::Call::output(&mut __call, __output, __returns)),
+    }
 }
 
-/// Generates the statement that hashes the value of the `fingerprint` option, such as
-/// `let __fingerprint = Fingerprinted::fingerprint(&(request.body));`.
-fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
-    let expr = plan.once.as_ref()?.fingerprint.as_ref()?;
+/// Generates the expression that hashes the value of the `fingerprint` option, such as
+/// `Some(Fingerprinted::fingerprint(&(request.body)))`.
+fn fingerprint(private: &Private<'_>, once: &OncePlan) -> TokenStream {
+    let Some(expr) = &once.fingerprint else {
+        return quote_spanned!(mixed_site()=> ::core::option::Option::None);
+    };
     let span = located(expr);
     let private = private.at(span);
     let value = match expr {
@@ -200,7 +185,7 @@ fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
         _ => quote_spanned!(span=> (#expr)),
     };
     let hash = quote_spanned!(span=> #private::Fingerprinted::fingerprint(&#value));
-    Some(quote_spanned!(mixed_site()=> let __fingerprint = #hash;))
+    quote_spanned!(mixed_site()=> ::core::option::Option::Some(#hash))
 }
 
 /// Generates the async block that contains the user's statements:
@@ -217,45 +202,45 @@ fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
 /// `if false` never runs. It tells the compiler the return type before the user's first `return`.
 /// So coercions and `?` work as in a function without the attribute, and the compiler reports
 /// errors at the right place.
-///
-/// `let _ = &parameter` makes the block capture the parameter, even if the body does not use it.
-/// Captures are dropped in capture order, so capturing the last parameter first keeps Rust's usual
-/// drop order.
-fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
+fn body_future(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let declare_type = erased_return_type::erased(item).map(|ty| {
         let span = located(&ty);
         let private = private.at(span);
         quote_spanned!(span=> if false { return #private::never::<#ty>(); })
     });
     let captures = drop_order::capture_parameters(item);
+    let warnings = unused_parameters::warnings(plan, item);
+    let statements = match item.body.form {
+        Form::AsyncFn => item.body.statements.clone(),
+        Form::AsyncTrait(_) => async_trait::allow_unused(&item.body.statements, &plan.variables),
+    };
     // Use the span of the function's braces, so that the compiler reports a missing return value
     // there. This also makes tail-expression temporaries drop according to the user's edition.
-    let block = group(Delimiter::Brace, item.braces.span(), item.body.statements.clone());
-    quote_spanned! {mixed_site()=>
-        async move {
-            #declare_type
-            #captures
-            #[allow(unused_braces)]
-            #block
-        }
-    }
+    let block = group(Delimiter::Brace, item.braces.span(), statements);
+    let content = quote_spanned! {mixed_site()=>
+        #declare_type
+        #captures
+        #warnings
+        #[allow(unused_braces)]
+        #block
+    };
+    // Coverage and some lints skip an async block that a macro has written.
+    let outer_block = group(Delimiter::Brace, item.braces.span(), content);
+    quote_spanned!(item.braces.span()=> async move #outer_block)
 }
 
-/// Generates the code that ends the call, and runs the `compensate` expression if the lease was
-/// lost. For `compensate = refund(id, &reason)`:
+/// Generates the code that runs the `compensate` expression if the lease was lost. For
+/// `compensate = refund(id, &reason)`:
 ///
 /// ```text
-/// match Call::end_or_lost(&mut __call, __ended).await {
-///     Ok(__output) => __output,
-///     Err(__reason) => {
-///         let (id,) = __kept;
-///         let reason = __reason;
-///         let __output: Ret = refund(id, &reason).await;
-///         __output
-///     }
+/// if let Some(__reason) = Call::lost_reason(&__call) {
+///     let (id,) = __kept;
+///     let reason = __reason;
+///     let __output: Ret = refund(id, &reason).await;
+///     return __output;
 /// }
 /// ```
-fn end_or_compensate(compensation: &Compensation, item: &Item, call_type: &TokenStream) -> TokenStream {
+fn compensate(private: &Private<'_>, compensation: &Compensation, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let take = (!compensation.kept.is_empty()).then(|| {
         let names = compensation.kept.iter().map(|(_, name)| name);
@@ -277,15 +262,11 @@ fn end_or_compensate(compensation: &Compensation, item: &Item, call_type: &Token
     let compensate = &compensation.call;
     let run = quote_spanned!(compensation.span.resolved_at(mixed_site())=> .await);
     quote_spanned! {mixed_site()=>
-        match #call_type::end_or_lost(&mut __call, __ended).await {
-            ::core::result::Result::Ok(__output) => __output,
-            ::core::result::Result::Err(#lost) => {
-                #take
-                #bind
-                #[allow(clippy::let_and_return)]
-                let __output: #ty = #compensate #run;
-                __output
-            }
+        if let ::core::option::Option::Some(#lost) = #private::Call::lost_reason(&__call) {
+            #take
+            #bind
+            let __output: #ty = #compensate #run;
+            return __output;
         }
     }
 }
@@ -303,45 +284,19 @@ fn set_up(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
 fn set_manager(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
     let manager = plan.manager.as_ref()?;
     let span = located(manager);
-    let call_type = call_path(&private.at(span), plan);
-    let set = quote_spanned!(span=> #call_type::manager);
+    let private = private.at(span);
+    let set = match plan.queue {
+        None => quote_spanned!(span=> #private::Call::manager),
+        Some(_) => quote_spanned!(span=> #private::queue::JobCall::manager),
+    };
     let manager = quote_spanned!(span=> &(#manager));
     Some(quote_spanned!(mixed_site()=> #set(&mut __call, #manager);))
 }
 
-/// Generates the expression that creates the `Call`, such as
-/// `call::<Ret>(&const { CallOptions::retry().site(..) })`.
-///
-/// `Ret` appears only once, so that an unsupported return type causes only one compile error.
-fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
-    let options = call_options(private, plan, item);
-    if plan.error.is_some() {
-        let returns = returns(private, plan, item);
-        return quote_spanned!(mixed_site()=> #private::Call::new(#options, #returns));
-    }
-    let ty = erased_return_type::erased(item);
-    let span = output_span(item);
-    let constructor = match plan.options.policy {
-        Policy::Skip => quote_spanned!(span=> #private::call_or_skip::<#ty>),
-        Policy::Fail | Policy::Retry | Policy::Queue => quote_spanned!(span=> #private::call::<#ty>),
-    };
-    quote_spanned!(mixed_site()=> #constructor(#options))
-}
-
-/// Returns the span of the return type. The compiler points there if the type does not suit the
+/// Returns the span at which the compiler reports that the return type does not fit the
 /// options, for example if it cannot be cached.
 fn output_span(item: &Item) -> Span {
     item.body.output.as_ref().map_or_else(mixed_site, located)
-}
-
-/// Returns the path of the type that manages a call: `queue::JobCall` with `on_conflict = "queue"`,
-/// otherwise `Call`.
-fn call_path(private: &Private<'_>, plan: &Plan) -> TokenStream {
-    let span = private.span;
-    match plan.queue {
-        None => quote_spanned!(span=> #private::Call),
-        Some(_) => quote_spanned!(span=> #private::queue::JobCall),
-    }
 }
 
 /// Generates the argument that tells the runtime how to turn a `LockError` into the function's
@@ -505,8 +460,7 @@ fn is_constant(expr: &Expr, item: &Item) -> bool {
 /// Call::set(&mut __call, CallOptions::ttl, __ttl);
 /// ```
 ///
-/// For the `once` option, only the `let` is generated: its variable is passed to `Call::run_once`
-/// instead of `Call::set`.
+/// For the `once` option, only the `let` is generated: `once_steps` uses its variable.
 fn set_durations(private: &Private<'_>, plan: &Plan) -> TokenStream {
     let options = &plan.options;
     let wait = match &options.wait {

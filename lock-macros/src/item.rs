@@ -55,6 +55,7 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
     let (inner, statements) = split_inner_attributes(braces.stream());
     attrs.extend(inner);
     let queue_attrs = param_attributes::take_all(&mut sig);
+    params::relax_expectations(&mut sig);
     let mut params = params::parse(&sig, queue_attrs, &attrs);
     let body = if sig.asyncness.is_some() {
         let output = match &sig.output {

@@ -39,6 +39,7 @@ mod suggest;
 mod syntax;
 mod template;
 mod tokens;
+mod unused_parameters;
 mod used_variables;
 
 #[cfg(test)]
@@ -46,9 +47,34 @@ mod tests;
 
 use error::Errors;
 
-/// ---
+// An editor shows this text. rustdoc appends it to the longer one in `lock-runtime`, which opens a
+// comment to hide it.
+/// Runs an async function under a distributed lock: on one machine at a time for each key.
 ///
-/// This attribute is defined in `lock-macros`. Use it through `lock_runtime`, which documents it.
+/// ```rust,ignore
+/// #[distributed_lock(key = "order:<id>", ttl = "10s", on_conflict = "retry")]
+/// async fn ship(id: u64) -> Result<(), LockError> {
+///     Ok(())
+/// }
+/// ```
+///
+/// The function returns `Result<T, E>`, where `E` implements `From<LockError>`.
+///
+/// - `key`: the lock's name. `<id>` stands for the parameter `id`. `keys` takes a collection.
+/// - `ttl`: how long the lease lives without renewal. The default is `"30s"`.
+/// - `on_conflict`: `"fail"` (the default), `"retry"`, `"skip"` or `"queue"`.
+/// - `wait`: how long `"retry"` waits for the lock, or `"forever"`. `backoff` spaces its polls.
+/// - `once`: returns the first `Ok` again for this long. `fingerprint` identifies the request.
+/// - `error`: a function that converts a `LockError` into `E`.
+/// - `manager`: the `LockManager` to use instead of the installed one.
+///
+/// For several holders: `shared`, `permits`, `reentrant`. For the lease: `renew`, `max_hold`,
+/// `hold_at_least`, `on_lost`, `compensate`. For jobs: `attempts`, `retry_delay`, `retry_if`,
+/// `coalesce`. After a rename: `formerly`, `crate`.
+///
+/// The documentation of `lock_runtime::distributed_lock` explains each option.
+///
+/// <!-- -->
 #[proc_macro_attribute]
 pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let args = args.into();

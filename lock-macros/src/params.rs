@@ -7,7 +7,7 @@ use crate::syntax::is_inert;
 use crate::{patterns, used_variables};
 use proc_macro2::Span;
 use quote::{ToTokens, format_ident};
-use syn::{Attribute, FnArg, Ident, Pat, ReceiverKind, Signature, Type};
+use syn::{Attribute, FnArg, Ident, Pat, ReceiverKind, Signature, Type, parse_quote_spanned};
 
 pub(crate) struct Param {
     /// The parameter's attributes, except `#[state]` and `#[serde(..)]`, which are in
@@ -15,6 +15,8 @@ pub(crate) struct Param {
     pub(crate) attrs: Vec<Attribute>,
     pub(crate) queue_attrs: QueueAttributes,
     pub(crate) kind: ParamKind,
+    /// False for a reference, a number, a `bool` and a `char`.
+    pub(crate) may_need_drop: bool,
 }
 
 pub(crate) enum ParamKind {
@@ -79,6 +81,25 @@ impl Param {
     }
 }
 
+/// Turns `#[expect(unused_variables)]` on a parameter into `#[allow(..)]`, because the generated
+/// code may use the parameter.
+pub(crate) fn relax_expectations(sig: &mut Signature) {
+    for arg in &mut sig.inputs {
+        let FnArg::Typed(typed) = arg else { continue };
+        for attr in typed.attrs.iter_mut().filter(|attr| attr.path().is_ident("expect")) {
+            let lints = attr
+                .meta
+                .require_list()
+                .map(|list| list.tokens.clone())
+                .unwrap_or_default();
+            let names = used_variables::find(lints.clone());
+            if names.iter().any(|name| name == "unused_variables" || name == "unused") {
+                *attr = parse_quote_spanned!(Span::mixed_site()=> #[allow(#lints)]);
+            }
+        }
+    }
+}
+
 /// Analyses all parameters. `attrs` are the attributes of the function.
 pub(crate) fn parse(sig: &Signature, queue_attrs: Vec<QueueAttributes>, attrs: &[Attribute]) -> Vec<Param> {
     let has_other_macros = !attrs.iter().all(is_inert);
@@ -120,11 +141,24 @@ fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ide
             (typed.attrs.clone(), kind)
         }
     };
+    let may_need_drop = match arg {
+        FnArg::Receiver(_) => matches!(kind, ParamKind::Receiver { passing, .. } if passing == Passing::Owned),
+        FnArg::Typed(typed) => passing(&typed.ty) == Passing::Owned && !is_primitive(&typed.ty),
+    };
     Param {
         attrs,
         queue_attrs,
         kind,
+        may_need_drop,
     }
+}
+
+fn is_primitive(ty: &Type) -> bool {
+    const PRIMITIVES: [&str; 16] = [
+        "bool", "char", "f32", "f64", "i8", "i16", "i32", "i64", "i128", "isize", "u8", "u16", "u32", "u64", "u128",
+        "usize",
+    ];
+    matches!(ungrouped(ty), Type::Path(ty) if PRIMITIVES.iter().any(|name| ty.path.is_ident(name)))
 }
 
 /// Decides whether a pattern stays in the signature (`Complete`) or is destructured in the body

@@ -2,6 +2,7 @@
 
 use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait};
 use proc_macro2::{Span, TokenStream};
+use quote::{ToTokens, quote};
 use std::time::Duration;
 use syn::{Expr, ExprPath, Ident, LitStr, Path, Type, TypePath};
 
@@ -20,6 +21,8 @@ pub(crate) struct Plan {
     pub(crate) once: Option<OncePlan>,
     /// Set only if `on_conflict` is `"queue"`.
     pub(crate) queue: Option<QueuePlan>,
+    /// The variables that the options name, also in templates.
+    pub(crate) variables: Vec<Ident>,
 }
 
 pub(crate) struct LockOptions {
@@ -44,6 +47,22 @@ pub(crate) enum Key {
     /// The `keys` option: an expression that gives all keys at run time. It is always the only
     /// element of `Plan::keys`.
     List(Expr),
+}
+
+impl Key {
+    /// Returns the expression, or those of the template's placeholders.
+    pub(crate) fn values(&self) -> TokenStream {
+        match self {
+            Key::Expression(expr) | Key::List(expr) => expr.to_token_stream(),
+            Key::Template(_, parts) => {
+                let values = parts.iter().filter_map(|part| match part {
+                    KeyPart::Value(value) => Some(value),
+                    KeyPart::Literal(_) => None,
+                });
+                quote!(#(#values),*)
+            }
+        }
+    }
 }
 
 pub(crate) enum KeyPart {

@@ -6,7 +6,7 @@ use crate::item::Item;
 use crate::plan::{Argument, Missing, QueuePlan, Stored};
 use crate::queue_check::RETRY_DELAY;
 use crate::syntax::plain;
-use crate::tokens::{Private, constant, function_path, group, located, mixed, mixed_site};
+use crate::tokens::{Private, Steps, constant, function_path, group, located, mixed, mixed_site};
 use proc_macro2::{Delimiter, Literal, TokenStream};
 use quote::{ToTokens, format_ident, quote_spanned};
 
@@ -23,7 +23,7 @@ use quote::{ToTokens, format_ident, quote_spanned};
 ///
 /// The items go inside the annotated function, to avoid name conflicts. Only a parameter's `const`
 /// checks the trait bound, so an unsupported type causes just one compile error.
-pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
+fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let parameters = queue.arguments.iter().enumerate().map(|(position, argument)| {
         let constant = parameter(position);
         match argument {
@@ -131,7 +131,7 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 ///             Err(__reason) => { JobRun::unreadable(&__job_run, __reason); return; }
 ///         };
 ///         ..
-///         let __output = JobRun::within(&__job_run, on_conflict_queue_needs_self_or_a_free_function!()(__arg0, __arg1)).await;
+///         let __output = on_conflict_queue_needs_self_or_a_free_function!()(__arg0, __arg1).await;
 ///         JobRun::ended(&__job_run, (&&&&&&Shown(&__output)).result());
 ///     })
 /// }
@@ -189,7 +189,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
     let at_name = private.at(name_span);
     let statements = quote_spanned! {mixed_site()=>
         #(#reads)*
-        let __output = #private::queue::JobRun::within(&__job_run, #call).await;
+        let __output = #call.await;
         #private::queue::JobRun::ended(&__job_run, (&&&&&&#private::queue::Shown(&__output)).result());
     };
     // Give the block the span of the function's name, so that a "future is not `Send`" error points
@@ -210,26 +210,35 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
     }
 }
 
-/// Generates the code that runs the body (`future`) if the call gets the lock, and enqueues a job
-/// if the lock is held or earlier jobs are waiting for it:
+/// Generates the steps that run the body (`future`) if the call gets the lock, and enqueue a job if
+/// the lock is held or earlier jobs are waiting for it:
 ///
 /// ```text
-/// __ended = match JobCall::enter(&mut __call).await {
-///     Entered::Held => {
-///         let __body = pin!(async move { .. });
-///         JobCall::run(&mut __call, __body).await
-///     }
-///     Entered::Taken => {
+/// let mut __call = JobCall::new(&const { .. }, &__DISTRIBUTED_LOCK_FUNCTION);
+/// let __returns = returns_or_queues::<Ret>();
+/// ..
+///     if JobCall::must_enqueue(&mut __call).await {
 ///         let __arguments = Arguments::new().with(&__DISTRIBUTED_LOCK_PARAMETER_1, &note);
-///         JobCall::store(&mut __call, __arguments).await
+///         JobCall::enqueue(&mut __call, __arguments).await;
+///         __output = None;
+///     } else {
+///         let __body = pin!(async move { .. });
+///         __output = Call::run(&mut __call, __body).await;
+///         JobCall::record(&__call, &__returns, &__output);
 ///     }
-///     Entered::Over(__over) => *__over,
-/// };
 /// ```
 ///
 /// `let __arguments` is a separate statement, so that no reference to a parameter exists during the
 /// `await`. Otherwise the parameters would have to be `Sync`.
-pub(crate) fn enter(private: &Private<'_>, queue: &QueuePlan, future: &TokenStream) -> TokenStream {
+pub(crate) fn steps(
+    private: &Private<'_>,
+    queue: &QueuePlan,
+    item: &Item,
+    options: &TokenStream,
+    returns: &TokenStream,
+    future: &TokenStream,
+) -> Steps {
+    let items = items(private, queue, item);
     let with = queue.arguments.iter().enumerate().filter_map(|(position, argument)| {
         let constant = parameter(position);
         let Stored { name, is_lent, .. } = argument.stored()?;
@@ -239,22 +248,29 @@ pub(crate) fn enter(private: &Private<'_>, queue: &QueuePlan, future: &TokenStre
     let retry_if = queue.retry_if.as_ref().map(|predicate| {
         let span = located(predicate);
         let private = private.at(span);
-        quote_spanned!(span=> #private::queue::JobCall::retry_if(&__call, &__ended, #predicate).await;)
+        quote_spanned!(span=> #private::queue::JobCall::retry_if(&__call, &__output, #predicate).await;)
     });
-    quote_spanned! {mixed_site()=>
-        __ended = match #private::queue::JobCall::enter(&mut __call).await {
-            #private::queue::Entered::Held => {
-                let __body = ::core::pin::pin!(#future);
-                #private::queue::JobCall::run(&mut __call, __body).await
-            }
-            #private::queue::Entered::Taken => {
+    Steps {
+        begin: quote_spanned! {mixed_site()=>
+            #items
+            let mut __call = #private::queue::JobCall::new(#options, &__DISTRIBUTED_LOCK_FUNCTION);
+            let __returns = #returns;
+        },
+        run: quote_spanned! {mixed_site()=>
+            if #private::queue::JobCall::must_enqueue(&mut __call).await {
                 #[allow(clippy::used_underscore_binding)]
                 let __arguments = #private::queue::Arguments::new()#(#with)*;
-                #private::queue::JobCall::store(&mut __call, __arguments).await
+                #private::queue::JobCall::enqueue(&mut __call, __arguments).await;
+                __output = ::core::option::Option::None;
+            } else {
+                let __body = ::core::pin::pin!(#future);
+                __output = #private::Call::run(&mut __call, __body).await;
+                #private::queue::JobCall::record(&__call, &__returns, &__output);
             }
-            #private::queue::Entered::Over(__over) => *__over,
-        };
-        #retry_if
+            #retry_if
+        },
+        after_release: None,
+        output: quote_spanned!(mixed_site()=> #private::queue::JobCall::output(&mut __call, __output, __returns)),
     }
 }
 

@@ -42,16 +42,20 @@ fn is(tree: Option<&TokenTree>, character: char) -> bool {
     matches!(tree, Some(TokenTree::Punct(punct)) if punct.as_char() == character)
 }
 
-/// Returns the names in a format string: `id` for `"{id}"`.
+/// Returns the names in a format string: `id` for `"{id}"`, and `width` for `"{:>width$}"`.
 fn captured(literal: &Literal) -> Vec<Ident> {
     let Ok(text) = syn::parse2::<syn::LitStr>(literal.to_token_stream()) else {
         return Vec::new();
     };
     let value = text.value().replace("{{", "");
-    value
-        .split('{')
-        .skip(1)
-        .filter_map(|rest| rest.split(['}', ':']).next())
+    let placeholders = value.split('{').skip(1).filter_map(|rest| rest.split('}').next());
+    placeholders
+        .flat_map(|placeholder| {
+            let (name, format) = placeholder.split_once(':').unwrap_or((placeholder, ""));
+            let counts = format.split_inclusive('$').filter_map(|part| part.strip_suffix('$'));
+            let counts = counts.filter_map(|part| part.rsplit(['<', '^', '>', '+', '#', '.']).next());
+            counts.map(|count| count.trim_start_matches('0')).chain([name])
+        })
         // A format string may name a keyword: `{self}`, or `{type}` for `r#type`.
         .filter_map(|name| Ident::parse_any.parse_str(name.trim()).ok())
         .map(|mut name| {

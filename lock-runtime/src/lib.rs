@@ -112,6 +112,8 @@ pub use lease::reentrancy::{current, spawn_blocking};
 ///
 /// <!--
 #[doc = include_str!("guide/attribute.md")]
+// Hides the short text of `lock-macros`, which rustdoc appends.
+#[doc = "<!--"]
 #[cfg(feature = "macros")]
 pub use lock_macros::distributed_lock;
 pub use manager::LockManager;
@@ -156,7 +158,7 @@ pub mod simulation {
 /// Items used by the attribute's generated code. Not a public API: they may change in any version.
 #[doc(hidden)]
 pub mod __private {
-    pub use crate::call::annotated::{BodyOutcome, Call, Complete, call, call_or_skip};
+    pub use crate::call::annotated::Call;
     pub use crate::call::key_list::{KeyList, keys};
     pub use crate::call::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
     pub use crate::call::return_type::{

@@ -83,7 +83,7 @@ macro_rules! made {
     ($(#[$attr:meta])* $name:ident($id:ident: $ty:ty), $key:literal, $body:block) => {
         $(#[$attr])*
         #[distributed_lock(key = $key, on_conflict = "queue", crate = ::locks)]
-        pub async fn $name(#[state] db: &Db, #[serde(default)] $id: $ty) -> Result<(), LockError> $body
+        pub async fn $name(#[state] _db: &Db, #[serde(default)] $id: $ty) -> Result<(), LockError> $body
     };
 }
 

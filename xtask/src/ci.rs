@@ -129,6 +129,12 @@ const STEPS: &[Step] = &[
     ("other suites", When::Always, test::other_suites),
     ("interop", When::Always, test::interop),
     ("compile-fail", When::Always, test::compile_fail),
+    ("warnings", When::Always, test::warnings),
+    (
+        "coverage",
+        When::Changed(&["lock-macros", "tests/ui/tools"]),
+        test::coverage,
+    ),
     ("plain cargo", When::Always, test::plain_cargo),
     (
         "faults on PostgreSQL",
@@ -262,6 +268,7 @@ fn clippy(shell: &Shell) -> Result<()> {
         "--exclude=lock-mysql",
         "--all-targets",
         "--test=ui",
+        "--test=tools",
         "--test=interop",
         "--",
         "-D",

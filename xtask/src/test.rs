@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use lock_test_postgres::SharedServer;
 
 use crate::packages::{self, BROWSER, OPENSSL, PGBOUNCER, PIP_AND_NPM, POSTGRES, PROMETHEUS, REDIS};
@@ -158,6 +158,33 @@ fn with_postgres(shell: &Shell, command: &mut Command) -> Result<()> {
 /// When a compiler message differs from the expected one.
 pub(crate) fn compile_fail(shell: &Shell) -> Result<()> {
     shell.run(cargo_test(shell, WORKSPACE).args(["--test", "ui"]))
+}
+
+/// Compares the warnings of annotated and plain functions.
+///
+/// # Errors
+/// When they differ in a way that the test does not list.
+pub(crate) fn warnings(shell: &Shell) -> Result<()> {
+    shell.run(cargo_test(shell, WORKSPACE).args(["--test", "tools", "warnings"]))
+}
+
+/// Installs LLVM's tools in rustc's version, and checks the coverage of annotated functions.
+///
+/// # Errors
+/// When the installation or the test fails.
+pub(crate) fn coverage(shell: &Shell) -> Result<()> {
+    let rustc = shell.read(shell.command("rustc").args(["--version", "--verbose"]))?;
+    let version = rustc.lines().find_map(|line| line.strip_prefix("LLVM version: "));
+    let (major, _) = version
+        .and_then(|version| version.split_once('.'))
+        .context("rustc does not tell its version of LLVM")?;
+    let folder = shell.target().join(format!("llvm-{major}"));
+    if !folder.join("bin/llvm-cov").exists() {
+        servers::from_conda_forge(shell, &[&format!("llvm-tools={major}")], &folder)?;
+    }
+    let mut command = cargo_test(shell, WORKSPACE);
+    command.env("LLVM_TOOLS", folder.join("bin"));
+    shell.run(command.args(["--test", "tools", "coverage"]))
 }
 
 /// Builds what [`other_suites`] runs.

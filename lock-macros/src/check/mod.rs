@@ -11,6 +11,7 @@ use crate::placeholder_expr;
 use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
 use crate::template;
+use crate::used_variables;
 use proc_macro2::{Span, TokenStream};
 use quote::ToTokens;
 use std::collections::BTreeSet;
@@ -51,6 +52,10 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     let compensation = args
         .compensate
         .map(|given| compensation::check(&given.value, item, errors));
+    let mut variables = args.variables;
+    for key in keys.iter().flatten() {
+        variables.extend(used_variables::find(key.values()));
+    }
     Some(Plan {
         krate: args.krate.map(|given| given.value),
         options: LockOptions {
@@ -76,6 +81,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
             formerly,
         }),
         queue,
+        variables,
     })
 }
 

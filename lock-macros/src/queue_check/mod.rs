@@ -8,7 +8,7 @@ use crate::item::Item;
 use crate::option_value::{Policy, Time};
 use crate::param_attributes;
 use crate::params::{Param, ParamKind};
-use crate::plan::{Argument, Key, KeyPart, QueuePlan, Stored};
+use crate::plan::{Argument, Key, QueuePlan, Stored};
 use crate::syntax::plain;
 use crate::used_variables;
 use proc_macro2::{Span, TokenStream, TokenTree};
@@ -24,6 +24,9 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 20;
 
 const QUEUE: &str = "`on_conflict = \"queue\"`";
+
+const FREE_FUNCTION: &str =
+    "move the attribute to a free function that calls the method through `#[state] service: &dyn YourTrait`";
 
 const BORROWED_STATE: &str = "`self` and `#[state]` values cannot contain borrowed data, because the worker keeps \
     them across jobs: use a type without references or lifetime parameters";
@@ -96,6 +99,7 @@ fn receiver_type(receiver: &Receiver) -> syn::Result<TypePath> {
                 ty if this_type(ty.to_token_stream()).is_some() => hidden,
                 Type::Path(ty) if !is_pointer(ty) => {
                     check_borrows_nothing(&reference.elem, BORROWED_STATE)?;
+                    check_is_concrete(ty)?;
                     return Ok(ty.clone());
                 }
                 _ => "needs a reference to the struct or enum of the `impl`",
@@ -105,10 +109,24 @@ fn receiver_type(receiver: &Receiver) -> syn::Result<TypePath> {
         _ => shared,
     };
     let message = format!(
-        "{QUEUE} {problem}: write `self: &YourType`, in an `impl` without generic parameters. A job runs on the \
-         value that its worker gets with `.state(…)`, so whatever tells instances apart must be a parameter"
+        "{QUEUE} {problem}: write `self: &YourType`. For a generic `impl`, {FREE_FUNCTION}. A job runs on the value \
+         that its worker gets with `.state(…)`, so whatever tells instances apart must be a parameter"
     );
     Err(syn::Error::new_spanned(receiver, message))
+}
+
+/// Reports the `R` of `Inventory<R>`. A macro cannot see the parameters of the `impl`, so it relies
+/// on the convention of one letter. For a longer name, rustc reports E0401 with a useless hint.
+fn check_is_concrete(ty: &TypePath) -> syn::Result<()> {
+    let names = used_variables::find(ty.path.segments.last().map(|last| &last.arguments).to_token_stream());
+    let Some(name) = names.iter().find(|name| plain(name).len() == 1 && plain(name) != "_") else {
+        return Ok(());
+    };
+    let message = format!(
+        "{QUEUE} does not allow a generic `impl`, because a job cannot store its type: {FREE_FUNCTION}. If `{name}` \
+         is no generic parameter, write `self::{name}`"
+    );
+    Err(syn::Error::new(name.span(), message))
 }
 
 fn is_pointer(ty: &TypePath) -> bool {
@@ -141,17 +159,11 @@ fn check_no_self_type(item: &Item, errors: &mut Errors) {
 
 /// Reports a key that names `self`, because the worker's value may give another key.
 pub(crate) fn check_key(key: &Key, errors: &mut Errors) {
-    let (written, values): (&dyn ToTokens, TokenStream) = match key {
-        Key::Expression(expr) | Key::List(expr) => (expr, expr.to_token_stream()),
-        Key::Template(template, parts) => {
-            let values = parts.iter().filter_map(|part| match part {
-                KeyPart::Value(value) => Some(value.clone()),
-                KeyPart::Literal(_) => None,
-            });
-            (template, values.collect())
-        }
+    let written: &dyn ToTokens = match key {
+        Key::Expression(expr) | Key::List(expr) => expr,
+        Key::Template(template, _) => template,
     };
-    if used_variables::find(values).iter().any(|name| name == "self") {
+    if used_variables::find(key.values()).iter().any(|name| name == "self") {
         let message = format!(
             "with {QUEUE}, the key cannot use `self`, because a job runs on the worker's value: pass what the key \
              needs as a parameter"

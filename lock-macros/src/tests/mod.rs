@@ -336,3 +336,12 @@ fn invalid_item_is_emitted_unchanged() {
         }
     }
 }
+
+#[test]
+fn text_for_editors_names_every_option() {
+    let text = include_str!("../lib.rs");
+    let missing = crate::args::OPTIONS
+        .iter()
+        .filter(|name| !text.contains(&format!("`{name}`")));
+    assert_eq!(missing.collect::<Vec<_>>(), [&""; 0]);
+}

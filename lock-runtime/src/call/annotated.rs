@@ -1,40 +1,45 @@
 //! [`Call`]: one call of an annotated function.
+//!
+//! Generic code and `async fn`s are compiled again in the user's crate. So the generic methods here
+//! only move values, and the others return futures that are boxed or polled by hand.
 
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crate::backend::BoxFuture;
 use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
-use crate::call::return_type::{Lockable, Returns, Skippable, returns, returns_or_skips};
+use crate::call::return_type::Returns;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::run::{self, BodyEnd, LossWatch};
+use crate::lease::run::{self, AnyBody, BodyEnd, LossWatch};
 use crate::manager::{LockManager, PendingAcquire, Precondition};
 #[cfg(feature = "once")]
-use crate::once::record::ReadResult;
-use crate::options::{CallOptions, OnConflict};
+use crate::once::record::CachedValue;
+use crate::options::CallOptions;
 
 /// One call of an annotated function.
 ///
 /// The generated code declares the `Call` before the body, so the body and the parameters are
 /// dropped before the lock is released, even if the caller drops the future.
-pub struct Call<R> {
+pub struct Call {
     options: &'static CallOptions,
-    returns: Returns<R>,
     /// Set once the lock is granted. Dropping it releases the lock.
-    pub(crate) handle: Option<LeaseHandle>,
-    phase: CallPhase<R>,
+    handle: Option<LeaseHandle>,
+    phase: CallPhase,
 }
+
+/// The output of a body, or `None` if the body did not run or has lost its lease. It is boxed to
+/// keep the function's future small during the release.
+pub(crate) type BodyOutput<R> = Option<Box<R>>;
 
 /// The progress of a call.
 ///
 /// Large variants are boxed to keep this type small, because it is part of the future of every
 /// annotated function.
-enum CallPhase<R> {
+enum CallPhase {
     /// The generated code is still setting the key, the manager and the options.
     NotStarted {
         key: Template,
@@ -44,27 +49,15 @@ enum CallPhase<R> {
     },
     /// The option `keys` gave an empty list, so the body runs without a lock.
     NothingToLock,
-    /// A key was rejected, so the call returns this error instead of starting.
-    Rejected(Box<LockError>),
     Acquiring(PendingAcquire),
     /// The body is running, and the call watches for a loss of the lease.
     Running(LossWatch),
-    /// The call waits until the lock is released, and then returns the stored output.
-    Releasing(BoxFuture<'static, ()>, Box<R>),
-    /// A call with `once` has started. Holds the function that decodes its result.
+    /// The call returns this error instead of running its body.
+    Rejected(Box<LockError>),
+    /// The call returns this value instead of running its body.
     #[cfg(feature = "once")]
-    Once(ReadResult<R>),
-    Done,
-}
-
-impl<R> CallPhase<R> {
-    /// Returns the reason why a call in this phase cannot start.
-    fn into_error(self) -> LockError {
-        match self {
-            Self::Rejected(error) => *error,
-            _ => no_key(),
-        }
-    }
+    Cached(Box<CachedValue>),
+    Ended(BodyEnd),
 }
 
 struct RareParts {
@@ -74,25 +67,12 @@ struct RareParts {
     keys: Vec<Key>,
 }
 
-/// Creates the `Call` for a function with `on_conflict = "fail"` or `"retry"`.
-#[must_use]
-pub const fn call<R: Lockable>(options: &'static CallOptions) -> Call<R> {
-    Call::new(options, returns())
-}
-
-/// Creates a call of a function that returns `R` and has `on_conflict = "skip"`.
-#[must_use]
-pub const fn call_or_skip<R: Skippable>(options: &'static CallOptions) -> Call<R> {
-    Call::new(options, returns_or_skips())
-}
-
-impl<R> Call<R> {
+impl Call {
     /// Creates a call whose key is not set yet.
     #[must_use]
-    pub const fn new(options: &'static CallOptions, returns: Returns<R>) -> Self {
+    pub fn new(options: &'static CallOptions) -> Self {
         Self {
             options,
-            returns,
             handle: None,
             phase: CallPhase::NotStarted {
                 key: Template::new(),
@@ -190,9 +170,12 @@ impl<R> Call<R> {
 
     /// Sets the manager. The default is [`LockManager::current`].
     pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
-        if let CallPhase::NotStarted { manager: chosen, .. } = &mut self.phase {
-            let LockManager(inner) = manager.manager().clone();
-            *chosen = Some(inner);
+        self.set_manager(manager.manager());
+    }
+
+    fn set_manager(&mut self, LockManager(inner): &LockManager) {
+        if let CallPhase::NotStarted { manager, .. } = &mut self.phase {
+            *manager = Some(Arc::clone(inner) as _);
         }
     }
 
@@ -211,156 +194,50 @@ impl<R> Call<R> {
         }
     }
 
-    /// Acquires the lock, unless the call holds it already, and polls `body` while it is held.
-    ///
-    /// This is not an `async fn`, so that the compiler generates little code for each body.
-    pub fn run<'a, F: Future<Output = R>>(
-        &'a mut self,
-        mut body: Pin<&'a mut F>,
-    ) -> impl Future<Output = BodyOutcome<R>> {
+    /// Acquires the lock, unless the call holds it already, and polls `body` while it is held. A
+    /// call that has been rejected does not poll it.
+    pub fn run<F: Future>(&mut self, mut body: Pin<&mut F>) -> impl Future<Output = BodyOutput<F::Output>> {
         poll_fn(move |context| {
-            let mut output = Poll::Pending;
-            let end = ready!(self.poll_run(body.as_mut(), context, &mut output));
-            self.body_outcome(end, output)
+            let mut output = None;
+            let body = poll_fn(|context| body.as_mut().poll(context).map(|it| output = Some(Box::new(it))));
+            let has_finished = ready!(self.poll_body(pin!(body), context));
+            Poll::Ready(output.filter(|_| has_finished))
         })
     }
 
-    pub(crate) fn poll_complete(&mut self, body: &mut dyn BodySlot<R>, context: &mut Context<'_>) -> Poll<R> {
-        if let Some(running) = body.running() {
-            // `output` is an out parameter, because returning a large value would copy it.
-            let mut output = Poll::Pending;
-            let end = ready!(self.poll_run(running, context, &mut output));
-            body.clear();
-            self.release_after(end, &mut output);
-            if output.is_ready() {
-                return output;
+    /// Returns true if the body has finished, and its output stands.
+    fn poll_body(&mut self, body: AnyBody<'_>, context: &mut Context<'_>) -> Poll<bool> {
+        if let CallPhase::NotStarted { .. } | CallPhase::Acquiring(_) = self.phase {
+            match ready!(self.poll_acquire(None, context)) {
+                Ok(()) => self.phase = CallPhase::Running(LossWatch::Checked),
+                Err(error) => self.reject(error),
             }
         }
-        self.poll_release(context)
+        let lost = ready!(match &mut self.phase {
+            CallPhase::Running(watch) => run::poll(&mut self.handle, self.options.on_lost, watch, body, context),
+            CallPhase::NothingToLock => body.poll(context).map(|()| None),
+            _ => return Poll::Ready(false),
+        });
+        self.phase = CallPhase::Ended(lost.map_or(BodyEnd::Finished, BodyEnd::Lost));
+        Poll::Ready(lost.is_none())
     }
 
-    /// Releases the lock after the body was dropped. If the release must be awaited, moves the
-    /// return value into `CallPhase::Releasing` and sets `output` to `Pending`.
-    fn release_after(&mut self, end: BodyEnd, output: &mut Poll<R>) {
-        let lost = match end {
-            BodyEnd::Lost(reason) => self.lost(reason),
-            BodyEnd::Finished | BodyEnd::Refused => None,
-        };
-        let ending = run::end_call(&mut self.handle, end);
-        if let Some(error) = lost {
-            *output = Poll::Ready((self.returns.refused)(error));
-        }
-        if let Some(ending) = ending
-            && let Poll::Ready(output) = std::mem::replace(output, Poll::Pending)
-        {
-            self.phase = CallPhase::Releasing(ending, Box::new(output));
-        }
-    }
-
-    fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<R> {
-        if let CallPhase::Releasing(releasing, _) = &mut self.phase {
-            ready!(releasing.as_mut().poll(context));
-        }
-        match std::mem::replace(&mut self.phase, CallPhase::Done) {
-            CallPhase::Releasing(_, output) => Poll::Ready(*output),
-            // Reached only if the future is polled after completion.
-            _ => Poll::Pending,
-        }
-    }
-
-    fn poll_run(
+    /// Acquires the lock. Only the first poll uses its `precondition`.
+    pub(crate) fn poll_acquire(
         &mut self,
-        body: Pin<&mut dyn Future<Output = R>>,
+        precondition: Option<Precondition>,
         context: &mut Context<'_>,
-        output: &mut Poll<R>,
-    ) -> Poll<BodyEnd> {
-        match self.phase {
-            CallPhase::Running(_) => {}
-            CallPhase::NothingToLock => {
-                *output = Poll::Ready(ready!(body.poll(context)));
-                return Poll::Ready(BodyEnd::Finished);
-            }
-            _ => {
-                if let Err(error) = ready!(self.poll_acquire(context)) {
-                    *output = Poll::Ready(self.refuse(error));
-                    return Poll::Ready(BodyEnd::Refused);
-                }
-                self.phase = CallPhase::Running(LossWatch::Checked);
-            }
-        }
-        self.poll_held(body, context, output)
-    }
-
-    /// Acquires the lock. Dropping this `Call` releases it.
-    #[cfg(feature = "queue")]
-    pub(crate) async fn acquire(&mut self, precondition: Option<Precondition>) -> Result<(), LockError> {
-        match std::mem::replace(&mut self.phase, CallPhase::Done) {
-            CallPhase::NotStarted { key, manager, rare } => self.start(key, manager, rare, precondition)?,
-            other => return Err(other.into_error()),
-        }
-        poll_fn(|context| self.poll_acquire(context)).await
-    }
-
-    /// Returns the options of a call that has not started, including the values computed at run
-    /// time.
-    #[cfg(feature = "once")]
-    pub(crate) fn options(&self) -> CallOptions {
-        match &self.phase {
-            CallPhase::NotStarted { rare: Some(rare), .. } => rare.options,
-            _ => *self.options,
-        }
-    }
-
-    /// Takes the key and the manager out of a call that has not started. The call cannot run
-    /// afterwards.
-    #[cfg(feature = "once")]
-    pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
-        match std::mem::replace(&mut self.phase, CallPhase::Done) {
-            CallPhase::NotStarted { key, manager, .. } => find_manager(key, manager),
-            other => Err(other.into_error()),
-        }
-    }
-
-    /// Like [`take_key`](Self::take_key), for a call with `once` whose results `read` decodes.
-    #[cfg(feature = "once")]
-    pub(crate) fn start_once(&mut self, read: ReadResult<R>) -> Result<(Key, LockManager), LockError> {
-        self.take_key().inspect(|_| self.phase = CallPhase::Once(read))
-    }
-
-    fn poll_acquire(&mut self, context: &mut Context<'_>) -> Poll<Result<(), LockError>> {
+    ) -> Poll<Result<(), LockError>> {
         if let CallPhase::Acquiring(acquiring) = &mut self.phase {
             let outcome = ready!(acquiring.as_mut().poll(context));
-            return Poll::Ready(self.take_lease(outcome));
+            self.take_phase();
+            return Poll::Ready(self.take_lease(outcome?));
         }
-        match std::mem::replace(&mut self.phase, CallPhase::Done) {
-            CallPhase::NotStarted { key, manager, rare } => {
-                self.start(key, manager, rare, None)?;
-                self.poll_acquire(context)
-            }
-            other => Poll::Ready(Err(other.into_error())),
-        }
-    }
-
-    /// Continues the call with the outcome of its acquire.
-    pub(crate) fn take_lease(&mut self, outcome: Result<LeaseHandle, LockError>) -> Result<(), LockError> {
-        self.phase = CallPhase::Running(LossWatch::New);
-        let handle = self.handle.insert(outcome?);
-        if self.options.compensates {
-            handle.delay_shutdown();
-        }
-        // The lease may have expired between the grant and this poll.
-        let lost = handle.inner().loss();
-        lost.and_then(|reason| self.lost(reason)).map_or(Ok(()), Err)
-    }
-
-    fn start(
-        &mut self,
-        key: Template,
-        manager: Option<Arc<dyn AnyManager>>,
-        rare: Option<Box<RareParts>>,
-        precondition: Option<Precondition>,
-    ) -> Result<(), LockError> {
-        let (key, manager) = find_manager(key, manager)?;
+        let (key, manager, rare) = match self.take_phase() {
+            CallPhase::NotStarted { key, manager, rare } => (key.key(), manager, rare),
+            other => return Poll::Ready(Err(other.into_error())),
+        };
+        let manager = find_manager(&key, manager)?;
         self.phase = CallPhase::Acquiring(match rare {
             None => manager.acquire_if(key.into(), self.options, precondition),
             Some(rare) if rare.keys.is_empty() => manager.acquire_if(key.into(), &rare.options, precondition),
@@ -369,12 +246,44 @@ impl<R> Call<R> {
                 manager.acquire_if(std::mem::take(&mut rare.keys).into(), &rare.options, precondition)
             }
         });
+        self.poll_acquire(None, context)
+    }
+
+    /// Takes the key, the options and the manager, for a caller that acquires the lock itself. The
+    /// body then runs only after [`take_lease`](Self::take_lease).
+    #[cfg(feature = "once")]
+    pub(crate) fn take_request(&mut self) -> Result<(Key, CallOptions, LockManager), LockError> {
+        match self.take_phase() {
+            CallPhase::NotStarted { key, manager, rare } => {
+                let manager = find_manager(&key.0, manager)?;
+                Ok((key.key(), rare.map_or(*self.options, |rare| rare.options), manager))
+            }
+            other => Err(other.into_error()),
+        }
+    }
+
+    /// Lets the body run under this lease, unless it is lost already.
+    pub(crate) fn take_lease(&mut self, handle: LeaseHandle) -> Result<(), LockError> {
+        let handle = self.handle.insert(handle);
+        if self.options.compensates {
+            handle.delay_shutdown();
+        }
+        // The lease may have expired between the grant and this poll.
+        if let Some(reason) = handle.inner().loss() {
+            return Err(lost(handle, reason));
+        }
+        self.phase = CallPhase::Running(LossWatch::New);
         Ok(())
     }
 
-    fn lost(&self, reason: LostReason) -> Option<LockError> {
-        let key = self.handle.as_ref()?.inner().key().clone();
-        Some(LockError::Lost { key, reason })
+    /// Makes the call return `error` without running its body.
+    pub(crate) fn reject(&mut self, error: LockError) {
+        self.phase = CallPhase::Rejected(Box::new(error));
+    }
+
+    /// Returns the phase, and leaves one in which the body does not run.
+    fn take_phase(&mut self) -> CallPhase {
+        std::mem::replace(&mut self.phase, CallPhase::Ended(BodyEnd::Refused))
     }
 
     /// Returns the key, or `None` if it was rejected or the call has started.
@@ -386,98 +295,93 @@ impl<R> Call<R> {
         }
     }
 
-    /// Ends a call that has no [`requested_key`](Self::requested_key), and returns the reason.
-    #[cfg(feature = "queue")]
-    pub(crate) fn take_error(&mut self) -> LockError {
-        std::mem::replace(&mut self.phase, CallPhase::Done).into_error()
-    }
-
-    fn poll_held(
-        &mut self,
-        body: Pin<&mut dyn Future<Output = R>>,
-        context: &mut Context<'_>,
-        output: &mut Poll<R>,
-    ) -> Poll<BodyEnd> {
-        let (Some(_), CallPhase::Running(watch)) = (&self.handle, &mut self.phase) else {
-            *output = Poll::Ready(self.refuse(no_key()));
-            return Poll::Ready(BodyEnd::Refused);
+    /// Releases the lock. Call this after the body has been dropped.
+    pub fn end(&mut self) -> impl Future<Output = ()> + use<> {
+        let end = match self.phase {
+            CallPhase::Ended(end) => end,
+            _ => BodyEnd::Refused,
         };
-        let on_lost = self.options.on_lost;
-        let lost = ready!(run::poll(&mut self.handle, on_lost, watch, body, context, output));
-        Poll::Ready(lost.map_or(BodyEnd::Finished, BodyEnd::Lost))
+        let mut ending = run::end_call(&mut self.handle, end);
+        poll_fn(move |context| match &mut ending {
+            Some(ending) => ending.as_mut().poll(context),
+            None => Poll::Ready(()),
+        })
     }
 
-    fn body_outcome(&self, end: BodyEnd, output: Poll<R>) -> Poll<BodyOutcome<R>> {
-        match end {
-            BodyEnd::Finished => output.map(BodyOutcome::Finished),
-            BodyEnd::Refused => output.map(BodyOutcome::Refused),
-            BodyEnd::Lost(reason) => Poll::Ready(match &self.handle {
-                Some(handle) => BodyOutcome::Lost {
-                    key: handle.inner().key().clone(),
-                    reason,
-                },
-                // Unreachable: the handle is always set while a body is polled.
-                None => BodyOutcome::Refused(self.refuse(no_key())),
-            }),
+    /// Returns the reason if the body was cancelled because the lease was lost.
+    #[must_use]
+    pub fn lost_reason(&self) -> Option<LostReason> {
+        match self.phase {
+            CallPhase::Ended(BodyEnd::Lost(reason)) => Some(reason),
+            _ => None,
         }
     }
 
-    /// Releases the lock. Returns the function's output, or an error if the lease was lost.
-    pub fn end(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = R> {
-        let refused = self.returns.refused;
-        self.release(outcome, move |outcome| match outcome {
-            BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => output,
-            BodyOutcome::Lost { key, reason } => refused(LockError::Lost { key, reason }),
-        })
-    }
-
-    /// Releases the lock, and returns the function's output. If the lease was lost, returns `Err`
-    /// with the reason, so that the generated code can run the user's `compensate = …` call.
-    pub fn end_or_lost(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
-        self.release(outcome, |outcome| match outcome {
-            BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => Ok(output),
-            BodyOutcome::Lost { reason, .. } => Err(reason),
-        })
-    }
-
-    /// Releases the lock, then returns `output(outcome)`. This is not an `async fn`, because its
-    /// future would then store `outcome` twice.
-    fn release<T>(
-        &mut self,
-        outcome: BodyOutcome<R>,
-        output: impl FnOnce(BodyOutcome<R>) -> T,
-    ) -> impl Future<Output = T> {
-        let mut ending = run::end_call(&mut self.handle, outcome.without_output());
-        let mut rest = Some((outcome, output));
-        poll_fn(move |context| {
-            if let Some(ending) = &mut ending {
-                ready!(ending.as_mut().poll(context));
-            }
-            match rest.take() {
-                Some((outcome, output)) => Poll::Ready(output(self.committed_or(outcome))),
-                // Reached only if the future is polled after completion.
-                None => Poll::Pending,
-            }
-        })
-    }
-
-    /// If the lease was lost but the body had committed a result, returns that result instead.
-    fn committed_or(&self, outcome: BodyOutcome<R>) -> BodyOutcome<R> {
-        match (&outcome, &self.phase, &self.handle) {
-            #[cfg(feature = "once")]
-            (BodyOutcome::Lost { .. }, CallPhase::Once(read), Some(handle)) => {
-                let result = handle.lease().inner().result.get();
-                let committed = result.and_then(|result| result.read_committed(*read));
-                committed.map_or(outcome, BodyOutcome::Finished)
-            }
-            _ => outcome,
+    /// Returns what the function returns, after [`end`](Self::end).
+    pub fn output<R>(&mut self, output: BodyOutput<R>, returns: Returns<R>) -> R {
+        match (output, returns.skipped) {
+            (Some(output), _) => *output,
+            (None, Some(skipped)) if self.has_conflict() => skipped(),
+            (None, _) => (returns.refused)(self.take_error()),
         }
     }
 
-    pub(crate) fn refuse(&self, error: LockError) -> R {
-        match self.returns.skipped {
-            Some(skipped) if self.options.on_conflict == OnConflict::Skip && error.is_conflict() => skipped(),
-            _ => (self.returns.refused)(error),
+    fn has_conflict(&self) -> bool {
+        matches!(&self.phase, CallPhase::Rejected(error) if error.is_conflict())
+    }
+
+    /// Returns why the call has no output, or no [`requested_key`](Self::requested_key).
+    pub(crate) fn take_error(&mut self) -> LockError {
+        match (self.take_phase(), &self.handle) {
+            (CallPhase::Ended(BodyEnd::Lost(reason)), Some(handle)) => lost(handle, reason),
+            (other, _) => other.into_error(),
+        }
+    }
+}
+
+#[cfg(feature = "once")]
+impl Call {
+    /// Makes the call return `value` without running its body.
+    pub(crate) fn set_cached(&mut self, value: CachedValue) {
+        self.phase = CallPhase::Cached(Box::new(value));
+    }
+
+    /// Takes the cached value, or the one that the body had committed before it lost its lease.
+    pub(crate) fn take_cached(&mut self) -> Option<CachedValue> {
+        match self.take_phase() {
+            CallPhase::Cached(value) => Some(*value),
+            lost @ CallPhase::Ended(BodyEnd::Lost(_)) => {
+                let committed = self
+                    .handle
+                    .as_ref()
+                    .and_then(|handle| handle.inner().committed_result());
+                if committed.is_none() {
+                    self.phase = lost;
+                }
+                committed
+            }
+            other => {
+                self.phase = other;
+                None
+            }
+        }
+    }
+
+    pub(crate) fn handle(&self) -> Option<&LeaseHandle> {
+        self.handle.as_ref()
+    }
+}
+
+impl CallPhase {
+    /// Returns the reason why a call in this phase cannot start.
+    fn into_error(self) -> LockError {
+        match self {
+            Self::Rejected(error) => *error,
+            // Unreachable: the generated code always sets the key first.
+            _ => LockError::InvalidKey {
+                key: Key::from(""),
+                reason: "the call was given no key".to_owned(),
+            },
         }
     }
 }
@@ -489,161 +393,60 @@ tokio::task_local! {
     pub(crate) static CAPTURING: ();
 }
 
-fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(Key, LockManager), LockError> {
-    let key = key.key();
+fn find_manager(key: &Key, manager: Option<Arc<dyn AnyManager>>) -> Result<LockManager, LockError> {
     #[cfg(feature = "queue")]
     if CAPTURING.try_with(|()| ()).is_ok() {
         let reason = "only a function with `on_conflict = \"queue\"` can be enqueued";
-        return Err(LockError::invalid_option(Some(&key), "enqueue", reason));
+        return Err(LockError::invalid_option(Some(key), "enqueue", reason));
     }
     match manager.map(AnyManager::manager).or_else(LockManager::current) {
-        Some(manager) => Ok((key, manager)),
-        None => Err(key.check().err().unwrap_or(LockError::NoManager { key: Some(key) })),
-    }
-}
-
-/// The error for a missing key. Unreachable: the generated code always sets the key first.
-fn no_key() -> LockError {
-    LockError::InvalidKey {
-        key: Key::from(""),
-        reason: "the call was given no key".to_owned(),
-    }
-}
-
-/// A future that acquires the lock, runs the body, drops the body and its parameters, and releases
-/// the lock. If the lease was lost, the output is an error.
-///
-/// The generated code builds this with a struct literal, because a generic constructor would be
-/// compiled again for each annotated function.
-pub struct Complete<'a, R, F> {
-    /// A local variable of the generated code. It is declared before the body's variable, so that a
-    /// cancelled body is dropped before the lock is released.
-    pub call: &'a mut Call<R>,
-    /// The function's body. It is set to `None` to drop it before the lock is released.
-    pub body: Pin<&'a mut Option<F>>,
-}
-
-impl<R, F: Future<Output = R>> Future for Complete<'_, R, F> {
-    type Output = R;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<R> {
-        let Complete { call, body } = self.get_mut();
-        call.poll_complete(body, context)
-    }
-}
-
-/// A pinned `Option` that holds the function's body, so that the body can be dropped before the
-/// release. It is used as a trait object, so the polling code is compiled once per return type
-/// instead of once per function.
-pub(crate) trait BodySlot<R> {
-    fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>>;
-    fn clear(&mut self);
-}
-
-impl<R, F: Future<Output = R>> BodySlot<R> for Pin<&mut Option<F>> {
-    fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>> {
-        Some(self.as_mut().as_pin_mut()?)
-    }
-
-    fn clear(&mut self) {
-        self.set(None);
-    }
-}
-
-/// How a body ended.
-pub enum BodyOutcome<R> {
-    /// The body returned its output.
-    Finished(R),
-    /// The body was dropped, because the lease was lost.
-    Lost {
-        /// The lock that was lost.
-        key: Key,
-        /// Why it was lost.
-        reason: LostReason,
-    },
-    /// The body did not run. The function returns this value instead.
-    Refused(R),
-}
-
-impl<R> BodyOutcome<R> {
-    pub(crate) fn without_output(&self) -> BodyEnd {
-        match self {
-            Self::Finished(_) => BodyEnd::Finished,
-            Self::Lost { reason, .. } => BodyEnd::Lost(*reason),
-            Self::Refused(_) => BodyEnd::Refused,
+        Some(manager) => Ok(manager),
+        None => {
+            key.check()?;
+            Err(LockError::NoManager { key: Some(key.clone()) })
         }
     }
 }
 
+fn lost(handle: &LeaseHandle, reason: LostReason) -> LockError {
+    let key = handle.inner().key().clone();
+    LockError::Lost { key, reason }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
     use std::time::Duration;
 
     use tokio::time::Instant;
 
     use super::*;
     use crate::backend::Released;
-    use crate::call::return_type::{returns, returns_or_skips};
+    use crate::call::return_type::returns_or_skips;
     use crate::manager::mock_backend::{MockBackend, lease, ms};
 
-    static FAIL: CallOptions = CallOptions::fail();
     static SKIP: CallOptions = CallOptions::skip();
 
-    type Skippable = Result<Option<u8>, LockError>;
-
-    async fn run_call<R>(
-        options: &'static CallOptions,
-        returns: Returns<R>,
-        locks: &LockManager,
-        key: &str,
-        output: R,
-    ) -> R {
-        let mut call = Call::new(options, returns);
+    async fn skippable_call(locks: Option<&LockManager>, key: &str) -> Result<Option<u8>, LockError> {
+        let mut call = Call::new(&SKIP);
         call.key(Key::from(key));
-        call.manager(locks);
-        let outcome = {
-            let body = pin!(async move { output });
-            call.run(body).await
-        };
-        call.end(outcome).await
+        locks.inspect(|locks| call.manager(locks));
+        let output = call.run(pin!(async { Ok(Some(1)) })).await;
+        call.end().await;
+        call.output(output, returns_or_skips())
     }
 
     #[tokio::test]
-    async fn conflict_is_skipped_only_under_skip_policy() {
+    async fn only_conflict_is_skipped() {
         let locks = LockManager::in_memory();
-        let guard = locks.lock("k").acquire().await.unwrap();
-        let failed: Result<(), LockError> = run_call(&FAIL, returns(), &locks, "k", Ok(())).await;
-        assert!(failed.unwrap_err().is_conflict());
-        // The return type has a value for "skipped", but the policy is "fail".
-        let failed: Skippable = run_call(&FAIL, returns_or_skips(), &locks, "k", Ok(Some(1))).await;
-        assert!(failed.unwrap_err().is_conflict());
-        let skipped: Skippable = run_call(&SKIP, returns_or_skips(), &locks, "k", Ok(Some(1))).await;
-        assert_eq!(skipped.unwrap(), None);
-        let invalid: Skippable = run_call(&SKIP, returns_or_skips(), &locks, "", Ok(Some(1))).await;
-        assert!(matches!(invalid, Err(LockError::InvalidKey { .. })));
-        guard.release().await.unwrap();
-        let ran: Skippable = run_call(&SKIP, returns_or_skips(), &locks, "k", Ok(Some(1))).await;
-        assert_eq!(ran.unwrap(), Some(1));
-    }
-
-    #[tokio::test]
-    async fn call_without_key_or_manager_is_rejected() {
-        let mut call = Call::<Result<(), LockError>>::new(&FAIL, returns());
-        let body = pin!(async { Ok(()) });
-        let outcome = call.run(body).await;
-        assert!(matches!(
-            outcome,
-            BodyOutcome::Refused(Err(LockError::InvalidKey { .. }))
-        ));
-        let mut call = Call::<Result<(), LockError>>::new(&FAIL, returns());
-        call.key(Key::from("k"));
-        let body = pin!(async { Ok(()) });
-        let outcome = call.run(body).await;
-        assert!(matches!(
-            outcome,
-            BodyOutcome::Refused(Err(LockError::NoManager { .. }))
-        ));
+        assert_eq!(skippable_call(Some(&locks), "k").await.unwrap(), Some(1));
+        let _guard = locks.lock("k").acquire().await.unwrap();
+        assert_eq!(skippable_call(Some(&locks), "k").await.unwrap(), None);
+        for locks in [Some(&locks), None] {
+            let invalid = skippable_call(locks, "").await;
+            assert!(matches!(invalid, Err(LockError::InvalidKey { .. })));
+        }
+        let without_manager = skippable_call(None, "k").await;
+        assert!(matches!(without_manager, Err(LockError::NoManager { .. })));
     }
 
     #[tokio::test(start_paused = true)]

@@ -38,18 +38,27 @@ const RON_FIELD: &str = "$ron";
 /// Encodes `value` as JSON. Falls back to RON if the JSON does not decode to the same value, and
 /// fails if neither does.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
+    encode_either(&|| to_raw_value(value), &|| to_value(value), read_back)
+}
+
+/// This is not generic, so that the user's crate does not compile RON.
+fn encode_either(
+    to_json: &dyn Fn() -> serde_json::Result<Box<RawValue>>,
+    to_value: &dyn Fn() -> serde_json::Result<Value>,
+    read_back: ReadBack,
+) -> Result<Box<RawValue>, EncodingError> {
     let checked = |text: Box<RawValue>| {
         let found = read_back(text.get()).map_err(|error| format!("deserialization failed: {error}"))?;
         Ok::<_, EncodingError>((found, text))
     };
-    let as_json = || match to_raw_value(&value)? {
+    let as_json = || match to_json()? {
         text if is_ron(text.get()) => {
             Err(format!("the value's first field is named `{RON_FIELD}`, which is reserved").into())
         }
         text => checked(text),
     };
-    let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(&to_value(value)?)? }))?);
-    let expected = to_value(value)?.sorted();
+    let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(&to_value()?)? }))?);
+    let expected = to_value()?.sorted();
     let unchanged = |(found, text): (Value, _)| match expected.changed_path(&found) {
         None => Ok(text),
         Some(path) => Err(changed(&path)),
@@ -73,12 +82,20 @@ fn changed(path: &str) -> EncodingError {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError> {
+    match from_ron(text)? {
+        Some(value) => Ok(T::deserialize(value)?),
+        None => Ok(serde_json::from_str(text)?),
+    }
+}
+
+/// Returns `None` if `text` is plain JSON.
+fn from_ron(text: &str) -> Result<Option<Value>, EncodingError> {
     if is_ron(text)
         && let Some(ron) = field::<String>(&serde_json::from_str(text)?, RON_FIELD)
     {
-        return Ok(T::deserialize(ron::from_str::<Value>(&ron)?)?);
+        return Ok(Some(ron::from_str(&ron)?));
     }
-    Ok(serde_json::from_str(text)?)
+    Ok(None)
 }
 
 /// Decodes `text` as `T`, and converts the result to a sorted [`Value`]. Callers compare these

@@ -1,9 +1,10 @@
 //! A call of a function with `on_conflict = "queue"`: it either runs the body or enqueues a job.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::ops::{Deref, DerefMut};
-use std::pin::Pin;
 use std::time::Duration;
+
+use futures_util::future::OptionFuture;
 
 use super::declare::arguments::Arguments;
 use super::declare::registry::Function;
@@ -12,10 +13,11 @@ use super::declare::run::{JobRun, RunReport};
 use super::enqueue::captured_call::{self, CapturedCall};
 use super::enqueue::request::{after_conflict, no_unfinished_jobs};
 use super::ticket::Ticket;
-use crate::call::annotated::{BodyOutcome, Call};
+use crate::backend::BoxFuture;
+use crate::call::annotated::{BodyOutput, Call};
 use crate::call::key_template::ManagerRef;
-use crate::call::return_type::{Fallible, Returns};
-use crate::error::{LockError, LostReason};
+use crate::call::return_type::Fallible;
+use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, MAX_DURATION};
@@ -24,9 +26,10 @@ use crate::options::{CallOptions, MAX_DURATION};
 ///
 /// The generated code declares the `JobCall` before the body's future. Locals are dropped in
 /// reverse order, so the body is dropped before the lock is released.
-pub struct JobCall<R> {
-    inner: Call<R>,
-    returns: QueueReturns<R>,
+///
+/// As in [`Call`], generic methods only move values, and futures are boxed.
+pub struct JobCall {
+    inner: Call,
     function: &'static Function,
     /// The attribute's `retry_delay`, if it is computed at run time.
     retry_delay: Option<Duration>,
@@ -36,37 +39,22 @@ pub struct JobCall<R> {
     /// The key under which the job will be enqueued. It is set if the lock is held or earlier jobs
     /// are waiting for the lock.
     taken: Option<Key>,
+    /// `Some` if the function returns this ticket instead of running its body.
+    ticket: Option<Ticket>,
 }
 
-/// The result of [`JobCall::enter`]. It tells the generated code what to do next.
-pub enum Entered<R> {
-    /// The call holds the lock: run the body.
-    Held,
-    /// The lock is held by someone else, or earlier jobs are waiting for it: enqueue a job.
-    Taken,
-    /// The call has ended with this outcome. It is boxed to keep the function's future small.
-    Over(Box<BodyOutcome<R>>),
-}
-
-impl<R> Entered<R> {
-    fn refused(output: R) -> Self {
-        Self::Over(Box::new(BodyOutcome::Refused(output)))
-    }
-}
-
-impl<R> JobCall<R> {
+impl JobCall {
     /// Creates a call that has not acquired its lock yet.
     #[must_use]
-    pub fn new(spec: &'static CallOptions, returns: QueueReturns<R>, function: &'static Function) -> Self {
-        let refused = returns.refused;
+    pub fn new(options: &'static CallOptions, function: &'static Function) -> Self {
         Self {
-            inner: Call::new(spec, Returns { refused, skipped: None }),
-            returns,
+            inner: Call::new(options),
             function,
             retry_delay: None,
             job: JobRun::starting(function.path),
             manager: None,
             taken: None,
+            ticket: None,
         }
     }
 
@@ -82,53 +70,48 @@ impl<R> JobCall<R> {
         self.retry_delay = Some(delay);
     }
 
-    /// Acquires the lock, or decides that the call becomes a job.
-    pub async fn enter(&mut self) -> Entered<R> {
-        if captured_call::is_wanted() {
-            self.taken = self.inner.requested_key().cloned();
-            return Entered::Taken;
-        }
-        match self.job.clone() {
-            Some(job) => Box::pin(self.enter_as_job(&job)).await.unwrap_or_else(|report| {
-                job.set_report(report);
-                // The worker ignores this output.
-                Entered::refused((self.returns.queued)(job.runner().ticket()))
-            }),
-            None => Box::pin(self.enter_directly())
-                .await
-                .unwrap_or_else(|error| Entered::refused((self.returns.refused)(error))),
-        }
+    /// Tries to acquire the lock. Returns true if the call must become a job instead, because the
+    /// lock is held or earlier jobs are waiting for it.
+    pub fn must_enqueue(&mut self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            if captured_call::is_wanted() {
+                self.taken = self.inner.requested_key().cloned();
+                return true;
+            }
+            if let Some(job) = self.job.clone() {
+                if let Err(report) = self.acquire_as_job(&job).await {
+                    job.set_report(report);
+                    // The worker ignores this output.
+                    self.ticket = Some(job.runner().ticket());
+                }
+                return false;
+            }
+            match self.acquire_directly().await {
+                Ok(()) => {}
+                // The holder may be an enclosing body, such as a job that schedules its next step.
+                Err(LockError::Conflict { key, .. } | LockError::Reentered { key, .. }) => self.taken = Some(key),
+                Err(error) => self.inner.reject(error),
+            }
+            self.taken.is_some()
+        })
     }
 
-    async fn enter_as_job(&mut self, job: &JobRun) -> Result<Entered<R>, RunReport> {
-        let key = self
-            .inner
-            .requested_key()
-            .cloned()
-            .ok_or_else(|| self.inner.take_error())?;
-        let handle = job.runner().acquire(key, self.inner.options()).await?;
-        self.inner.take_lease(Ok(handle))?;
-        Ok(Entered::Held)
+    async fn acquire_as_job(&mut self, job: &JobRun) -> Result<(), RunReport> {
+        let (key, options, _) = self.inner.take_request()?;
+        let handle = job.runner().acquire(key, options).await?;
+        Ok(self.inner.take_lease(handle)?)
     }
 
     /// Tries the lock once, for a call by the application.
-    async fn enter_directly(&mut self) -> Result<Entered<R>, LockError> {
+    async fn acquire_directly(&mut self) -> Result<(), LockError> {
         self.check_retry_delay()?;
         let manager = self.manager.clone().or_else(LockManager::current);
         // If the call has no manager or no key, the acquire below reports that error.
-        let precondition = match manager.zip(self.inner.requested_key().cloned()) {
+        let mut precondition = match manager.zip(self.inner.requested_key().cloned()) {
             Some((manager, key)) => Some(no_unfinished_jobs(&manager, key)?),
             None => None,
         };
-        match self.inner.acquire(precondition).await {
-            Ok(()) => Ok(Entered::Held),
-            // The holder may be an enclosing body, such as a job that schedules its next step.
-            Err(LockError::Conflict { key, .. } | LockError::Reentered { key, .. }) => {
-                self.taken = Some(key);
-                Ok(Entered::Taken)
-            }
-            Err(error) => Err(error),
-        }
+        poll_fn(|context| self.inner.poll_acquire(precondition.take(), context)).await
     }
 
     fn check_retry_delay(&self) -> Result<(), LockError> {
@@ -156,80 +139,73 @@ impl<R> JobCall<R> {
         })
     }
 
-    /// Runs `body` while the call holds the lock.
-    pub async fn run<F: Future<Output = R>>(&mut self, body: Pin<&mut F>) -> BodyOutcome<R> {
-        let outcome = self.inner.run(body).await;
-        if let (Some(job), BodyOutcome::Finished(output)) = (&self.job, &outcome)
-            && (self.returns.is_success)(output)
-        {
-            job.runner().record_success();
-        }
-        outcome
-    }
-
-    /// Applies the option `retry_if` to the error of a job's body. The future borrows nothing, so
-    /// that the output need not be `Sync`.
-    pub fn retry_if(
-        &self,
-        ended: &BodyOutcome<R>,
-        is_transient: fn(&R::Error) -> bool,
-    ) -> impl Future<Output = ()> + use<R>
-    where
-        R: Fallible,
-    {
-        let failed_for_good = self.job.clone().filter(|_| match ended {
-            BodyOutcome::Finished(output) => output.error().is_some_and(|error| !is_transient(error)),
-            BodyOutcome::Lost { .. } | BodyOutcome::Refused(_) => false,
-        });
-        async {
-            if let Some(job) = failed_for_good {
-                job.runner().record_permanent_error().await;
-            }
-        }
-    }
-
-    /// Enqueues the call as a job. Returns what the annotated function must return: a value built
-    /// from the job's ticket, or the error.
-    pub async fn store(&mut self, arguments: Arguments) -> BodyOutcome<R> {
+    /// Enqueues the call as a job.
+    pub fn enqueue(&mut self, arguments: Arguments) -> BoxFuture<'_, ()> {
         let call = self.capture(arguments);
-        if captured_call::is_wanted() {
-            captured_call::finish(call);
-            // Nobody reads this output.
-            return BodyOutcome::Refused((self.returns.queued)(Ticket::random()));
-        }
-        let stored = Box::pin(after_conflict(call)).await;
-        BodyOutcome::Refused(match stored {
-            Ok(ticket) => (self.returns.queued)(ticket),
-            Err(error) => (self.returns.refused)(error),
+        Box::pin(async move {
+            if captured_call::is_wanted() {
+                captured_call::finish(call);
+                // Nobody reads this ticket.
+                self.ticket = Some(Ticket::random());
+                return;
+            }
+            match after_conflict(call).await {
+                Ok(ticket) => self.ticket = Some(ticket),
+                Err(error) => self.inner.reject(error),
+            }
         })
     }
 
-    /// Releases the lock and returns the output of the function. A lost lease is an error.
-    pub fn end(&mut self, ended: BodyOutcome<R>) -> impl Future<Output = R> {
-        if let (Some(job), BodyOutcome::Lost { reason, .. }) = (&self.job, &ended) {
-            job.set_report(RunReport::Lost(*reason));
+    /// Tells the worker if `output` is a success. Do not await between the body and this, because a
+    /// job that is cancelled there would run again.
+    pub fn record<R>(&self, returns: &QueueReturns<R>, output: &BodyOutput<R>) {
+        if let Some(job) = &self.job
+            && output.as_deref().is_some_and(returns.is_success)
+        {
+            job.runner().record_success();
         }
-        self.inner.end(ended)
     }
 
-    /// Releases the lock and returns the function's output. `Err` means that the lease was lost, so
-    /// the compensation must run.
-    pub fn end_or_lost(&mut self, ended: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
-        self.inner.end_or_lost(ended)
+    /// Applies the option `retry_if` to the error of a job's body. The future does not borrow the
+    /// output, which need not be `Sync`.
+    pub fn retry_if<'a, R: Fallible>(
+        &'a self,
+        output: &BodyOutput<R>,
+        is_transient: fn(&R::Error) -> bool,
+    ) -> impl Future + use<'a, R> {
+        let error = output.as_deref().and_then(R::error);
+        let failed_for_good = self.job.as_ref().filter(|_| error.is_some_and(|it| !is_transient(it)));
+        OptionFuture::from(failed_for_good.map(|job| job.runner().record_permanent_error()))
+    }
+
+    /// Like [`Call::output`].
+    pub fn output<R>(&mut self, output: BodyOutput<R>, returns: QueueReturns<R>) -> R {
+        match (output, self.ticket) {
+            (Some(output), _) => *output,
+            (None, Some(ticket)) => (returns.queued)(ticket),
+            (None, None) => (returns.refused)(self.take_error()),
+        }
+    }
+
+    fn take_error(&mut self) -> LockError {
+        if let Some((job, reason)) = self.job.as_ref().zip(self.inner.lost_reason()) {
+            job.set_report(RunReport::Lost(reason));
+        }
+        self.inner.take_error()
     }
 }
 
-/// Lets the generated code set the key and durations on the inner [`Call`].
-impl<R> Deref for JobCall<R> {
-    type Target = Call<R>;
+/// Lets the generated code use the inner [`Call`].
+impl Deref for JobCall {
+    type Target = Call;
 
-    fn deref(&self) -> &Call<R> {
+    fn deref(&self) -> &Call {
         &self.inner
     }
 }
 
-impl<R> DerefMut for JobCall<R> {
-    fn deref_mut(&mut self) -> &mut Call<R> {
+impl DerefMut for JobCall {
+    fn deref_mut(&mut self) -> &mut Call {
         &mut self.inner
     }
 }

@@ -32,7 +32,7 @@ pub use crate::job_settings::TracePropagation;
 pub mod private {
     pub use linkme;
 
-    pub use super::call::{Entered, JobCall};
+    pub use super::call::JobCall;
     pub use super::declare::arguments::{Argument, Arguments, Lent, Parameter, Stored, Unreadable, parameter};
     pub use super::declare::registry::{
         DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Running, State, StateType, run_by_worker, state,

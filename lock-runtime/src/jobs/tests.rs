@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::private::{
-    Arguments, Entered, Function, JobCall, JobRun, Parameter, Running, State, parameter, returns_or_queues, state,
+    Arguments, Function, JobCall, JobRun, Parameter, Running, State, parameter, returns_or_queues, state,
 };
 use super::{FailureReason, JobOutcome, JobState, Outcome};
 use crate::error::LockError;
@@ -31,7 +31,7 @@ fn run(run: JobRun) -> Running {
             Err(unreadable) => run.unreadable(unreadable),
             Ok((log, number)) => {
                 let locks = LockManager::in_memory();
-                let output = run.within(ship(&locks, log, number)).await;
+                let output = ship(&locks, log, number).await;
                 run.ended(output.map(drop).map_err(|error| error.to_string()));
             }
         }
@@ -39,27 +39,25 @@ fn run(run: JobRun) -> Running {
 }
 
 pub(crate) async fn ship(locks: &LockManager, log: &Log, number: u32) -> Result<Outcome<()>, LockError> {
-    let mut call = JobCall::new(&SPEC, returns_or_queues(), &FUNCTION);
-    let ended;
-    {
-        call.manager(locks);
-        call.key(Key::from("order"));
-        ended = match call.enter().await {
-            Entered::Held => {
-                let body = std::pin::pin!(async move {
-                    log.0.lock().unwrap().push(number);
-                    if number == 13 {
-                        panic!("thirteen");
-                    }
-                    Ok(Outcome::Done(()))
-                });
-                call.run(body).await
+    let (mut call, returns) = (JobCall::new(&SPEC, &FUNCTION), returns_or_queues());
+    call.manager(locks);
+    call.key(Key::from("order"));
+    let output = if call.must_enqueue().await {
+        call.enqueue(Arguments::new().with(&NUMBER, &number)).await;
+        None
+    } else {
+        let body = std::pin::pin!(async move {
+            log.0.lock().unwrap().push(number);
+            if number == 13 {
+                panic!("thirteen");
             }
-            Entered::Taken => call.store(Arguments::new().with(&NUMBER, &number)).await,
-            Entered::Over(over) => *over,
-        };
-    }
-    call.end(ended).await
+            Ok(Outcome::Done(()))
+        });
+        call.run(body).await
+    };
+    call.record(&returns, &output);
+    call.end().await;
+    call.output(output, returns)
 }
 
 #[tokio::test]

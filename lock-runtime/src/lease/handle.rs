@@ -35,7 +35,7 @@ pub(crate) struct LeaseHandle {
     /// How many successful commits the body has had the chance to see.
     commits_seen: u32,
     /// True if a loss cancels the body that was last polled with this handle, or with its original.
-    pub(super) aborts: bool,
+    pub(crate) aborts: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

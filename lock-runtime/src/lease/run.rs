@@ -45,7 +45,8 @@ pub(crate) async fn run_while_held<F: Future>(
     let mut watch = LossWatch::New;
     poll_fn(|context| {
         let mut output = Poll::Pending;
-        match ready!(poll(handle, on_lost, &mut watch, body.as_mut(), context, &mut output)) {
+        let body = poll_fn(|context| body.as_mut().poll(context).map(|it| output = Poll::Ready(it)));
+        match ready!(poll(handle, on_lost, &mut watch, pin!(body), context)) {
             None => output.map(Ok),
             Some(reason) => Poll::Ready(Err(reason)),
         }
@@ -53,18 +54,17 @@ pub(crate) async fn run_while_held<F: Future>(
     .await
 }
 
+/// A body that stores its output elsewhere, so that the code which polls it is compiled only once.
+pub(crate) type AnyBody<'a> = Pin<&'a mut dyn Future<Output = ()>>;
+
 /// Performs one poll of [`run_while_held`]. Returns `Ready(None)` if the body has finished, and
-/// `Ready(Some(reason))` if the lease was lost and the body must be dropped.
-///
-/// The body's result is written to `output`, to avoid moving a large value. `body` is a
-/// `dyn Future` so that this function is compiled only once per output type.
-pub(crate) fn poll<T>(
+/// `Ready(Some(reason))` if the lease was lost. The body and any output must then be dropped.
+pub(crate) fn poll(
     handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,
     watch: &mut LossWatch,
-    mut body: Pin<&mut dyn Future<Output = T>>,
+    mut body: AnyBody<'_>,
     context: &mut Context<'_>,
-    output: &mut Poll<T>,
 ) -> Poll<Option<LostReason>> {
     let aborts = on_lost == OnLost::Abort;
     loop {
@@ -84,24 +84,20 @@ pub(crate) fn poll<T>(
             handle.begin_body();
         }
         let span = handle.as_ref().and_then(|handle| handle.inner().telemetry.span());
-        let mut poll_body = || match lost {
+        let poll_body = || match lost {
             None => body.as_mut().poll(context),
             // This is the body's last poll, so a sibling that has used up tokio's budget must not
             // make it yield.
             Some(_) => pin!(unconstrained(body.as_mut())).poll(context),
         };
-        let mut poll = || reentrancy::enter(handle, || *output = poll_body());
-        match span {
+        let poll = || reentrancy::enter(handle, poll_body);
+        let output = match span {
             None => poll(),
             Some(span) => span.in_scope(poll),
-        }
+        };
         let Some(handle) = handle else {
             // Unreachable: a body always has a handle while it is polled.
-            return if output.is_ready() {
-                Poll::Ready(None)
-            } else {
-                Poll::Pending
-            };
+            return output.map(|()| None);
         };
         if output.is_ready() {
             if let LossWatch::Registered = watch {
@@ -110,11 +106,7 @@ pub(crate) fn poll<T>(
                 drop(handle.inner().body_waker.take());
             }
             // Check the lease again, because it may have expired while the body blocked its thread.
-            let lost = handle.finish().filter(|_| aborts);
-            if lost.is_some() {
-                *output = Poll::Pending;
-            }
-            return Poll::Ready(lost);
+            return Poll::Ready(handle.finish().filter(|_| aborts));
         }
         if lost.is_some() {
             return Poll::Ready(lost);

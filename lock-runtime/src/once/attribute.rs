@@ -1,16 +1,17 @@
 //! The `once` option: returns a cached result instead of running the body again.
 
-use std::future::Future;
-use std::pin::Pin;
+use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
-use crate::call::annotated::{BodyOutcome, Call};
+use crate::backend::BoxFuture;
+use crate::call::annotated::{BodyOutput, Call};
 use crate::call::return_type::Fallible;
-use crate::encoding::{self, EncodingError, Value};
+use crate::encoding::{self, EncodingError, ReadBack, Value};
+use crate::error::LockError;
 use crate::once::ResultCodec;
 use crate::once::record::{Fingerprint, Function, ResultSpec};
 
@@ -79,36 +80,57 @@ pub struct Once {
     pub fingerprint: Option<Fingerprint>,
 }
 
-impl<R> Call<R> {
-    /// Like [`run`](Self::run), but returns the cached result if there is one. A new successful
-    /// result is cached when the lock is released.
-    pub async fn run_once<F: Future<Output = R>>(
-        &mut self,
-        result_codec: ResultCodec<R>,
-        once: Once,
-        body: Pin<&mut F>,
-    ) -> BodyOutcome<R> {
-        let options = Box::new(self.options());
-        let (key, manager) = match self.start_once(result_codec.read) {
-            Ok(found) => found,
-            Err(error) => return BodyOutcome::Refused(self.refuse(error)),
-        };
-        let spec = ResultSpec {
-            function: Some(Function {
-                path: options.site.function,
-                inner_item: once.inner_item,
-                formerly: once.formerly,
-            }),
-            request: None,
-            fingerprint: once.fingerprint,
-            ttl: once.ttl,
-            read_back: result_codec.read_back,
-        };
-        let run = manager.run_once(key.clone(), &options, (spec, result_codec), &mut self.handle, body);
-        match Box::pin(run).await {
-            Ok(Ok(output)) => BodyOutcome::Finished(output),
-            Ok(Err(reason)) => BodyOutcome::Lost { key, reason },
-            Err(error) => BodyOutcome::Refused(self.refuse(error)),
+impl Call {
+    /// Acquires the lock, unless there is a cached result.
+    pub fn acquire_once<R>(&mut self, codec: &ResultCodec<R>, once: Once) -> BoxFuture<'_, ()> {
+        acquire_or_reject(self, once, codec.read_back)
+    }
+
+    /// Makes the release cache a successful `output`. Do not await between the body and this.
+    pub fn cache<R>(&self, codec: &ResultCodec<R>, output: &BodyOutput<R>) {
+        if let Some(output) = output {
+            codec.cache(self.handle(), output);
         }
     }
+
+    /// Returns the cached result if there is one, and otherwise `output`. Call this after
+    /// [`end`](Self::end), which awaits the commits of a body that has lost its lease.
+    pub fn cached_or<R>(&mut self, codec: &ResultCodec<R>, output: BodyOutput<R>) -> BodyOutput<R> {
+        match self.take_cached().map(|value| value.decode(codec.read)) {
+            None => output,
+            Some(Ok(cached)) => Some(Box::new(cached)),
+            Some(Err(error)) => {
+                self.reject(error);
+                None
+            }
+        }
+    }
+}
+
+fn acquire_or_reject(call: &mut Call, once: Once, read_back: ReadBack) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        if let Err(error) = acquire(call, once, read_back).await {
+            call.reject(error);
+        }
+    })
+}
+
+async fn acquire(call: &mut Call, once: Once, read_back: ReadBack) -> Result<(), LockError> {
+    let (key, options, manager) = call.take_request()?;
+    let spec = ResultSpec {
+        function: Some(Function {
+            path: options.site.function,
+            inner_item: once.inner_item,
+            formerly: once.formerly,
+        }),
+        request: None,
+        fingerprint: once.fingerprint,
+        ttl: once.ttl,
+        read_back,
+    };
+    match manager.acquire_once(key, options, spec).await? {
+        Continue(handle) => call.take_lease(handle)?,
+        Break(cached) => call.set_cached(cached),
+    }
+    Ok(())
 }

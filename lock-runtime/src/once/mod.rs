@@ -4,24 +4,21 @@ pub(crate) mod attribute;
 pub(crate) mod record;
 mod request;
 
-use std::future::Future;
-use std::ops::ControlFlow::Continue;
-use std::pin::Pin;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::atomic::Ordering;
 
 use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
 
 use crate::acquire::Acquisition;
-use crate::backend::RecordKind;
+use crate::backend::{BoxFuture, RecordKind};
 use crate::encoding::{EncodingError, ReadBack};
-use crate::error::{LockError, LostReason, Private};
+use crate::error::{LockError, Private};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::run::run_while_held;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
-use crate::once::record::{PendingResult, ReadResult, ResultSpec};
-use crate::options::{CallOptions, MAX_DURATION, OnLost};
+use crate::once::record::{CachedValue, PendingResult, ReadResult, ResultSpec};
+use crate::options::{CallOptions, MAX_DURATION};
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates this value, so that a
 /// return type that cannot be cached causes a single compile error, which points at that type.
@@ -71,70 +68,72 @@ impl LockManager {
         Ok(self.request(key, forget).await?.contains(&true))
     }
 
-    /// Returns the cached result, or runs `body` under the lock. Returns `Ok(Err(_))` if the lease
-    /// was lost while the body ran.
+    /// Returns the cached result, or acquires the lock for a body whose result is to be cached.
     ///
-    /// If the lock is acquired, its lease is stored in `handle`. A successful body's result is
-    /// written to the cache when that handle is released or dropped.
-    pub(crate) async fn run_once<R, F: Future<Output = R>>(
-        &self,
-        key: Key,
-        options: &CallOptions,
-        (spec, result_codec): (ResultSpec, ResultCodec<R>),
-        handle: &mut Option<LeaseHandle>,
-        body: Pin<&mut F>,
-    ) -> Result<Result<R, LostReason>, LockError> {
-        check_once(&key, &spec)?;
-        self.0.context.capabilities.results(&key)?;
-        let (mut keys, mut options) = (key.clone().into(), *options);
-        // `once` allows `permits = 1`, but its body must run alone.
-        let wants_permit = options.permits.take().is_some();
-        let Continue(mut resolved) = self.resolve(&mut keys, &options)? else {
-            return Err(LockError::Reentered {
-                key,
-                wants_more: Private(false),
-            });
-        };
-        (resolved.accepts_result, resolved.wants_permit) = (true, wants_permit);
-        let clock = self.0.acquirer(&key)?.clock();
-        let started = clock.now();
-        let lease = match self.0.acquire(&keys, &resolved, options.on_conflict, None).await? {
-            Acquisition::Lease(granted) => handle.insert(granted),
-            Acquisition::Cached(record) => {
-                resolved
-                    .lease
-                    .metrics
-                    .not_acquired("cached", clock.now().since(started));
-                return spec.read(&key, &record, result_codec.read).map(Ok);
+    /// The future is boxed, because an `async fn` would be compiled in each crate that awaits it.
+    fn acquire_once(&self, key: Key, mut options: CallOptions, spec: ResultSpec) -> PendingOnce<'_> {
+        Box::pin(async move {
+            check_once(&key, &spec)?;
+            self.0.context.capabilities.results(&key)?;
+            let mut keys = key.clone().into();
+            // `once` allows `permits = 1`, but its body must run alone.
+            let wants_permit = options.permits.take().is_some();
+            let Continue(mut resolved) = self.resolve(&mut keys, &options)? else {
+                return Err(LockError::Reentered {
+                    key,
+                    wants_more: Private(false),
+                });
+            };
+            (resolved.accepts_result, resolved.wants_permit) = (true, wants_permit);
+            let clock = self.0.acquirer(&key)?.clock();
+            let started = clock.now();
+            match self.0.acquire(&keys, &resolved, options.on_conflict, None).await? {
+                Acquisition::Lease(handle) => {
+                    handle.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
+                    Ok(Continue(handle))
+                }
+                Acquisition::Cached(record) => {
+                    let waited = clock.now().since(started);
+                    resolved.lease.metrics.not_acquired("cached", waited);
+                    spec.read(&key, &record).map(Break)
+                }
             }
-        };
-        if options.compensates {
-            lease.delay_shutdown();
-        }
-        let lease = lease.lease().clone();
-        let pending = lease.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
-        let outcome = run_while_held(handle, options.on_lost, body).await;
-        // Do not await in the rest of this function. If the call were cancelled there, the body's
-        // success would not be cached, and the next call would run the body again.
-        if let Ok(output) = &outcome
-            && (result_codec.is_success)(output)
-            && !pending.is_tied.load(Ordering::Acquire)
+        })
+    }
+}
+
+type PendingOnce<'a> = BoxFuture<'a, Result<ControlFlow<CachedValue, LeaseHandle>, LockError>>;
+
+impl<R> ResultCodec<R> {
+    /// Makes the release of `handle` cache a successful `output`.
+    ///
+    /// Call this in the poll that has ended the body. If the call were cancelled in between, the
+    /// next call would run the body again.
+    fn cache(&self, handle: Option<&LeaseHandle>, output: &R) {
+        if let Some(handle) = handle
+            && (self.is_success)(output)
         {
-            // With `OnLost::Abort`, a body that has lost its lease has no output.
-            if options.on_lost == OnLost::Continue && handle.as_ref().and_then(LeaseHandle::finish).is_some() {
-                lease.inner().report_not_cached("the lease was already lost");
-                return Ok(outcome);
-            }
-            // Serializing runs user code, which may panic. So first store an error as the result.
-            // After a panic, later calls get that error instead of running the body again.
-            pending.set(Err("the result's `Serialize` or `Deserialize` implementation panicked"));
-            let value = (result_codec.write)(output).map_err(|error| error.to_string());
-            pending.set(value.as_deref().map_err(String::as_str));
-            if let Err(reason) = value {
-                lease.inner().telemetry.value_not_stored(&key, &reason);
-            }
+            attach_result(handle, &|| (self.write)(output));
         }
-        Ok(outcome)
+    }
+}
+
+fn attach_result(handle: &LeaseHandle, write: &dyn Fn() -> Result<Box<RawValue>, EncodingError>) {
+    let lease = handle.inner();
+    let Some(pending) = lease.result.get().filter(|it| !it.is_tied.load(Ordering::Acquire)) else {
+        return;
+    };
+    // A body that a loss aborts has no output after one.
+    if !handle.aborts && handle.finish().is_some() {
+        return lease.report_not_cached("the lease was already lost");
+    }
+    // Serializing runs user code, which may panic. So first store an error as the result. After a
+    // panic, later calls get that error instead of running the body again.
+    pending.set(Err("the result's `Serialize` or `Deserialize` implementation panicked"));
+    let value = write().map_err(|error| error.to_string());
+    pending.set(value.as_deref().map_err(String::as_str));
+    if let Err(reason) = value {
+        lease.telemetry.value_not_stored(lease.key(), &reason);
     }
 }
 

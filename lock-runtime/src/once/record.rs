@@ -115,18 +115,11 @@ impl ResultSpec {
         object(labels.chain(value.ok().map(|value| ("value", value.to_string()))))
     }
 
-    /// Decodes a cached result. Fails if it belongs to another function or fingerprint.
-    pub(crate) fn read<T>(
-        &self,
-        key: &Key,
-        record: &str,
-        decode: fn(&str) -> Result<T, EncodingError>,
-    ) -> Result<T, LockError> {
-        let unreadable = |source: EncodingError| LockError::UnreadableResult {
-            key: key.clone(),
-            source: source.into(),
-        };
-        let fields: Fields = serde_json::from_str(record).map_err(|error| unreadable(error.into()))?;
+    /// Returns the value in a cached result. Fails if it belongs to another function or
+    /// fingerprint.
+    pub(crate) fn read(&self, key: &Key, record: &str) -> Result<CachedValue, LockError> {
+        let unreadable = |source| unreadable(key.clone(), source);
+        let mut fields: Fields = serde_json::from_str(record).map_err(|error| unreadable(error.into()))?;
         if let Some(other) = self.other_function(&fields) {
             return Err(unreadable(other.into()));
         }
@@ -140,8 +133,8 @@ impl ResultSpec {
                 reason: "the earlier call had a different `fingerprint`; use a new key for a new request".to_owned(),
             });
         }
-        match fields.get("value") {
-            Some(value) => decode(value.get()).map_err(unreadable),
+        match fields.remove("value") {
+            Some(json) => Ok(CachedValue { key: key.clone(), json }),
             None => {
                 let error: String = field(&fields, "error").unwrap_or_default();
                 Err(unreadable(
@@ -158,6 +151,23 @@ impl ResultSpec {
         let is_own = qualified == own.qualified_path() || own.formerly.iter().any(is_former);
         (!is_own).then_some(OtherFunction { path, qualified })
     }
+}
+
+/// The value that an earlier call for `key` has returned.
+pub(crate) struct CachedValue {
+    pub(crate) key: Key,
+    pub(crate) json: Box<RawValue>,
+}
+
+impl CachedValue {
+    pub(crate) fn decode<R>(self, read: ReadResult<R>) -> Result<R, LockError> {
+        read(self.json.get()).map_err(|source| unreadable(self.key, source))
+    }
+}
+
+fn unreadable(key: Key, source: EncodingError) -> LockError {
+    let source = source.into();
+    LockError::UnreadableResult { key, source }
 }
 
 /// A result to be cached when the lease is released.
@@ -181,11 +191,6 @@ impl PendingResult {
             is_tied: AtomicBool::new(false),
             committed: OnceLock::new(),
         }
-    }
-
-    pub(crate) fn read_committed<R>(&self, read: ReadResult<R>) -> Option<R> {
-        // The value was decoded once before the commit, so this does not fail.
-        read(self.committed.get()?.get()).ok()
     }
 
     pub(crate) fn set(&self, value: Result<&RawValue, &str>) {

@@ -1,5 +1,6 @@
 //! [`LockRequest::run_once`]: cached results without the attribute.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -121,18 +122,20 @@ impl LockRequest {
             ttl: result_ttl,
             read_back: result_codec.read_back,
         };
-        // Declared before the body, so that the body is dropped before the lock is released.
-        let (mut handle, read) = (None, result_codec.read);
-        let outcome = self
-            .manager
-            .run_once(key, options, (spec, result_codec), &mut handle, pin!(body))
-            .await;
+        // Declared before the pinned body, so that the body is dropped before the lock is released.
+        let mut handle = match self.manager.acquire_once(key, *options, spec).await? {
+            Continue(handle) => Some(handle),
+            Break(cached) => return cached.decode(result_codec.read),
+        };
+        let outcome = {
+            let body = pin!(body);
+            let outcome = run::run_while_held(&mut handle, options.on_lost, body).await;
+            outcome.inspect(|output| result_codec.cache(handle.as_ref(), output))
+        };
         let lease = handle.as_ref().map(|handle| handle.lease().clone());
-        let ended = run::end(handle, outcome?).await;
-        ended.or_else(|lost| {
-            lease
-                .and_then(|lease| lease.inner().result.get()?.read_committed(read))
-                .ok_or(lost)
+        run::end(handle, outcome).await.or_else(|lost| {
+            let committed = lease.and_then(|lease| lease.inner().committed_result());
+            committed.ok_or(lost)?.decode(result_codec.read)
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The attribute that runs one test on Redis and on PostgreSQL. `lock-tests` re-exports it.
+//! Macros for tests.
 
 use proc_macro::TokenStream;
 use quote::quote;
@@ -30,4 +30,17 @@ pub fn on_each_server(arguments: TokenStream, item: TokenStream) -> TokenStream 
         }
     }
     .into()
+}
+
+/// Expands to the arguments with which Cargo has passed this crate's dependencies to rustc, as an
+/// array. With them, a test can compile another crate without building those again.
+#[proc_macro]
+pub fn dependency_flags(input: TokenStream) -> TokenStream {
+    parse_macro_input!(input as Nothing);
+    let arguments: Vec<String> = std::env::args().collect();
+    let pairs = arguments
+        .windows(2)
+        .filter(|pair| pair[0] == "--extern" || pair[0] == "-L");
+    let flags = pairs.flatten();
+    quote!([#(#flags),*]).into()
 }

@@ -21,6 +21,7 @@ struct Shop {
 
 #[distributed_lock(key = "job", ttl = "60s", manager = locks)]
 #[allow(clippy::too_many_arguments, reason = "one parameter for each way to write one")]
+#[allow(unused_variables, reason = "an unused parameter must be dropped too")]
 async fn plain(
     locks: LockManager,
     gate: Gate,
@@ -38,6 +39,7 @@ async fn plain(
 }
 
 #[distributed_lock(key = "job", ttl = "60s", manager = locks)]
+#[allow(unused_variables, reason = "an unused parameter must be dropped too")]
 async fn patterns(
     locks: LockManager,
     gate: Gate,
@@ -59,6 +61,7 @@ impl Shop {
 }
 
 #[distributed_lock(key = "job", ttl = "60s", compensate = never(), manager = locks)]
+#[allow(unused_variables, reason = "an unused parameter must be dropped too")]
 async fn compensated(
     locks: LockManager,
     gate: Gate,

@@ -57,6 +57,7 @@ fn plain_function_has_expected_drop_order() {
 #[test]
 fn parameters_drop_in_usual_order_before_release() {
     #[distributed_lock(key = "k", crate = crate::mock_runtime)]
+    #[allow(unused_variables, reason = "an unused parameter must be dropped too")]
     async fn locked(a: Noted, b: Noted, _: Noted, _c: Noted, t: (Noted, Noted), how: End) -> Result<(), Refused> {
         let _local = Noted("local");
         drop(b);

@@ -3,8 +3,8 @@
 
 #![allow(unreachable_pub, missing_docs)] // as in `mock_runtime`
 
-use crate::mock_runtime::__private::{self, CallOptions, Ended, Returns};
-use crate::mock_runtime::{LostReason, note};
+use crate::mock_runtime::__private::{Call, CallOptions};
+use crate::mock_runtime::note;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -194,9 +194,6 @@ impl JobRun {
     pub fn arguments(&self) -> &Map<String, Value> {
         &self.0.arguments
     }
-    pub async fn within<F: Future>(&self, call: F) -> F::Output {
-        call.await
-    }
     pub fn unreadable(&self, reason: String) {
         self.set_report(format!("unreadable: {reason}"));
     }
@@ -222,58 +219,39 @@ pub const fn returns_or_queues<R: Queueable>() -> ReturnsLater<R> {
     ReturnsLater(R::queued)
 }
 
-pub enum Entered<R> {
-    Held,
-    Taken,
-    #[allow(dead_code)] // only the real runtime constructs it
-    Over(Box<Ended<R>>),
-}
+pub struct JobCall(Call);
 
-pub struct JobCall<R> {
-    inner: __private::Call<R>,
-    queued: fn() -> R,
-}
-
-impl<R> JobCall<R> {
-    pub fn new(spec: &'static CallOptions, returns: ReturnsLater<R>, function: &'static Function) -> JobCall<R> {
+impl JobCall {
+    pub fn new(spec: &'static CallOptions, function: &'static Function) -> JobCall {
         CALLED.set(Some(function));
-        JobCall {
-            inner: __private::Call::new(spec, Returns(PhantomData)),
-            queued: returns.0,
-        }
+        JobCall(Call::new(spec))
     }
     pub fn manager<M: ?Sized>(&mut self, manager: &M) {
-        self.inner.manager(manager);
+        self.0.manager(manager);
     }
-    pub async fn enter(&mut self) -> Entered<R> {
-        self.inner.request();
-        if TAKEN.take() { Entered::Taken } else { Entered::Held }
+    pub async fn must_enqueue(&mut self) -> bool {
+        self.0.request();
+        TAKEN.take()
     }
-    pub async fn run<F: Future<Output = R>>(&mut self, body: Pin<&mut F>) -> Ended<R> {
-        self.inner.run(body).await
-    }
-    pub async fn store(&mut self, arguments: Arguments) -> Ended<R> {
+    pub async fn enqueue(&mut self, arguments: Arguments) {
         note(Value::from(arguments.0).to_string());
-        Ended::Finished((self.queued)())
     }
-    pub async fn end(&mut self, ended: Ended<R>) -> R {
-        self.inner.end(ended).await
-    }
-    pub async fn end_or_lost(&mut self, ended: Ended<R>) -> Result<R, LostReason> {
-        self.inner.end_or_lost(ended).await
+    pub fn record<R>(&self, _: &ReturnsLater<R>, _: &Option<R>) {}
+    pub fn output<R>(&mut self, output: Option<R>, returns: ReturnsLater<R>) -> R {
+        output.unwrap_or_else(returns.0)
     }
 }
 
-impl<R> std::ops::Deref for JobCall<R> {
-    type Target = __private::Call<R>;
+impl std::ops::Deref for JobCall {
+    type Target = Call;
 
-    fn deref(&self) -> &Self::Target {
-        &self.inner
+    fn deref(&self) -> &Call {
+        &self.0
     }
 }
 
-impl<R> std::ops::DerefMut for JobCall<R> {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.inner
+impl std::ops::DerefMut for JobCall {
+    fn deref_mut(&mut self) -> &mut Call {
+        &mut self.0
     }
 }

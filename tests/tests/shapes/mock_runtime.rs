@@ -68,7 +68,7 @@ pub mod __private {
     use std::future::{Future, poll_fn};
     use std::marker::PhantomData;
     use std::pin::Pin;
-    use std::task::{Context, Poll};
+    use std::task::Poll;
     use std::time::Duration;
 
     #[derive(Debug)]
@@ -150,7 +150,7 @@ pub mod __private {
         }
     }
 
-    pub struct Returns<R>(pub(crate) PhantomData<fn() -> R>);
+    pub struct Returns<R>(PhantomData<fn() -> R>);
 
     pub trait Lockable {}
     impl<T, E: From<Refused>> Lockable for Result<T, E> {}
@@ -160,13 +160,6 @@ pub mod __private {
     }
     pub const fn returns_or_skips<R: Lockable>() -> Returns<R> {
         Returns(PhantomData)
-    }
-
-    pub fn call<R: Lockable>(spec: &'static CallOptions) -> Call<R> {
-        Call::new(spec, returns())
-    }
-    pub fn call_or_skip<R: Lockable>(spec: &'static CallOptions) -> Call<R> {
-        Call::new(spec, returns_or_skips())
     }
 
     #[allow(clippy::empty_loop)] // nothing calls it
@@ -179,31 +172,26 @@ pub mod __private {
     }
 
     /// A mock call. It records `UNLOCK` when it ends or is dropped, whichever happens first.
-    pub struct Call<R> {
+    pub struct Call {
         locked: bool,
+        is_lost: bool,
         /// The key under construction, until the lock is requested.
         key: Option<String>,
-        returns: PhantomData<fn() -> R>,
     }
 
-    pub enum Ended<R> {
-        Finished(R),
-        Lost,
-    }
-
-    impl<R> Drop for Call<R> {
+    impl Drop for Call {
         fn drop(&mut self) {
             self.unlock();
         }
     }
 
-    impl<R> Call<R> {
-        pub fn new(spec: &'static CallOptions, _: Returns<R>) -> Call<R> {
+    impl Call {
+        pub fn new(spec: &'static CallOptions) -> Call {
             SPECS.with_borrow_mut(|specs| specs.push(format!("{spec:?}")));
             Call {
                 locked: false,
+                is_lost: false,
                 key: None,
-                returns: PhantomData,
             }
         }
         fn unlock(&mut self) {
@@ -230,55 +218,28 @@ pub mod __private {
         pub fn manager<M: ?Sized>(&mut self, _: &M) {
             note("manager");
         }
-        pub async fn run<F: Future<Output = R>>(&mut self, mut body: Pin<&mut F>) -> Ended<R> {
-            poll_fn(|cx| self.poll_run(body.as_mut(), cx)).await
-        }
-        fn poll_run(&mut self, body: Pin<&mut dyn Future<Output = R>>, cx: &mut Context<'_>) -> Poll<Ended<R>> {
+        pub async fn run<F: Future>(&mut self, mut body: Pin<&mut F>) -> Option<F::Output> {
             self.request();
             self.locked = true;
-            let _inside = Inside::enter();
-            match body.poll(cx) {
-                Poll::Ready(output) => Poll::Ready(Ended::Finished(output)),
-                Poll::Pending if LOSE.take() => Poll::Ready(Ended::Lost),
-                Poll::Pending => Poll::Pending,
-            }
+            let output = poll_fn(|cx| {
+                let _inside = Inside::enter();
+                match body.as_mut().poll(cx) {
+                    Poll::Pending if LOSE.take() => Poll::Ready(None),
+                    polled => polled.map(Some),
+                }
+            });
+            let output = output.await;
+            self.is_lost = output.is_none();
+            output
         }
-        pub async fn end(&mut self, ended: Ended<R>) -> R {
+        pub async fn end(&mut self) {
             self.unlock();
-            match ended {
-                Ended::Finished(output) => output,
-                Ended::Lost => std::future::pending().await,
-            }
         }
-        pub async fn end_or_lost(&mut self, ended: Ended<R>) -> Result<R, LostReason> {
-            self.unlock();
-            match ended {
-                Ended::Finished(output) => Ok(output),
-                Ended::Lost => Err(LostReason::Taken),
-            }
+        pub fn lost_reason(&self) -> Option<LostReason> {
+            self.is_lost.then_some(LostReason::Taken)
         }
-    }
-
-    pub struct Complete<'a, R, F> {
-        pub call: &'a mut Call<R>,
-        pub body: Pin<&'a mut Option<F>>,
-    }
-
-    impl<R, F: Future<Output = R>> Future for Complete<'_, R, F> {
-        type Output = R;
-
-        fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<R> {
-            let Complete { call, body } = self.get_mut();
-            let Some(running) = body.as_mut().as_pin_mut() else {
-                return Poll::Pending;
-            };
-            let ended = std::task::ready!(call.poll_run(running, cx));
-            body.set(None);
-            call.unlock();
-            match ended {
-                Ended::Finished(output) => Poll::Ready(output),
-                Ended::Lost => Poll::Pending,
-            }
+        pub fn output<R>(&mut self, output: Option<R>, _: Returns<R>) -> R {
+            output.expect("only a function with `compensate` loses its lease here")
         }
     }
 

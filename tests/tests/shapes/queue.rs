@@ -155,6 +155,7 @@ impl Clone for Dropped {
 #[test]
 fn job_parameters_drop_before_release() {
     #[distributed_lock(key = "k", on_conflict = "queue", crate = crate::mock_runtime)]
+    #[allow(unused_variables, reason = "an unused parameter must be dropped too")]
     async fn unused(_first: Dropped, second: Dropped, fails: bool) -> Result<(), Refused> {
         let _local = Noted("local");
         if fails { Err(Refused) } else { Ok(()) }

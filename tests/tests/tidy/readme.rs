@@ -18,7 +18,10 @@ fn attribute_page_lists_every_option_in_order() {
     assert!(known.contains(&"key"), "this test does not find the options: {known:?}");
 
     let page = read("lock-runtime/src/guide/attribute.md");
-    let rows = table_rows(&page, "| option |").into_iter();
+    let (common, others) = page.split_once("The others:").unwrap();
+    let rows = [common, others]
+        .into_iter()
+        .flat_map(|part| table_rows(part, "| option |"));
     let documented: Vec<_> = rows.map(|row| row.split('`').nth(1).unwrap_or(row)).collect();
     assert_eq!(
         documented, known,

@@ -131,7 +131,7 @@ async fn an_argument_that_is_not_sync(counter: Counter) -> Result<(), LockError>
 macro_rules! made {
     ($vis:vis $name:ident($($arg:ident: $ty:ty),*), $policy:literal, $attempts:expr, $key:literal, $body:block) => {
         #[distributed_lock(key = $key, on_conflict = $policy, attempts = $attempts)]
-        $vis async fn $name(#[state] db: &Db, $(#[serde(default)] $arg: $ty),*) -> Result<(), LockError> $body
+        $vis async fn $name(#[state] _db: &Db, $(#[serde(default)] $arg: $ty),*) -> Result<(), LockError> $body
     };
 }
 

@@ -10,7 +10,6 @@
 use std::any::{Any, type_name};
 use std::cell::RefCell;
 use std::future::Future;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -102,10 +101,10 @@ impl JobRun {
         state.ok_or_else(|| Unreadable::state(self.0.function, type_name::<T>()))
     }
 
-    /// Awaits `call`, the annotated function's future. Meanwhile, this `JobRun` is stored in a
+    /// Awaits `call`, which calls the annotated function. Meanwhile, this `JobRun` is stored in a
     /// task-local, from which the function's `JobCall` takes it.
-    pub async fn within<F: Future>(&self, call: F) -> F::Output {
-        STARTING.scope(RefCell::new(Some(self.clone())), pin!(call)).await
+    pub(crate) fn within<F: Future>(&self, call: F) -> impl Future<Output = F::Output> {
+        STARTING.scope(RefCell::new(Some(self.clone())), call)
     }
 
     /// Reports that this worker cannot run the job, because it cannot read an argument or lacks a

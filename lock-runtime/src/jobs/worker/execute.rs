@@ -98,7 +98,8 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
         context.state.clone(),
         Arc::clone(turn) as _,
     );
-    let result = match AssertUnwindSafe((function.run)(job_run.clone())).catch_unwind().await {
+    let running = job_run.within((function.run)(job_run.clone()));
+    let result = match AssertUnwindSafe(running).catch_unwind().await {
         Ok(()) => JobResult::of(job_run.take_report(), context, path, job),
         Err(panic) => JobResult::again(
             FailureReason::Panicked,

@@ -430,6 +430,13 @@ impl LeaseInner {
         }
     }
 
+    /// Returns the result that a tied transaction has stored, if the server has confirmed that.
+    #[cfg(feature = "once")]
+    pub(crate) fn committed_result(&self) -> Option<crate::once::record::CachedValue> {
+        let (key, json) = (self.key().clone(), self.result.get()?.committed.get()?.clone());
+        Some(crate::once::record::CachedValue { key, json })
+    }
+
     /// Marks the lease as released, which ends renewals. Returns true only for the first caller,
     /// who must then release the lock.
     pub(crate) fn start_release(&self) -> bool {

@@ -5,6 +5,7 @@ struct Orders<S>(S);
 impl<S> Orders<S> {
     #[distributed_lock(key = "order:<id>", on_conflict = "queue")]
     async fn ship(self: &Orders<S>, id: u64) -> Result<(), LockError> {
+        println!("{id}");
         Ok(())
     }
 }
