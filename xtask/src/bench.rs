@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 
 use crate::servers::Kind;
 use crate::shell::Shell;
-use crate::{baseline, kubernetes, mysql, packages, servers};
+use crate::{baseline, build_cost, kubernetes, mysql, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
@@ -18,6 +18,8 @@ const POSTGRES: &str = "postgres";
 const JOBS: &str = "jobs";
 /// The prefix of the scenarios for SQLite and Kubernetes.
 const STORES: &str = "store";
+/// The scenario that measures the compiler.
+const BUILD: &str = "build";
 
 #[derive(clap::Args)]
 pub(crate) struct Flags {
@@ -33,7 +35,7 @@ pub(crate) struct Flags {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
-    /// Compare the scenarios `calls`, `busy` and `jobs`, also on PostgreSQL, with this git revision
+    /// Compare the scenarios `build`, `calls`, `busy` and `jobs`, also on PostgreSQL, with this git revision
     #[arg(long, value_name = "REV")]
     baseline: Option<String>,
 }
@@ -48,10 +50,17 @@ impl Flags {
 
 /// Builds and runs the benchmark.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
+    if flags.may_select(BUILD) {
+        build_cost::run(shell, flags.baseline.as_deref(), if flags.quick { 1 } else { 3 })?;
+    }
     if flags.may_select(STORES) {
         stores(shell, flags)?;
     }
-    if flags.only.as_ref().is_some_and(|only| only.starts_with(STORES)) {
+    if flags
+        .only
+        .as_ref()
+        .is_some_and(|only| only.starts_with(STORES) || only == BUILD)
+    {
         return Ok(());
     }
     let named = flags.servers.iter().map(|name| servers::provide(shell, name));

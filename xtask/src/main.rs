@@ -3,6 +3,7 @@
 mod accounts;
 mod baseline;
 mod bench;
+mod build_cost;
 mod changes;
 mod ci;
 mod dependencies;
