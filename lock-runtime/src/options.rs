@@ -345,6 +345,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) accepts_result: bool,
     /// True if the call has `permits`, even if its one permit is taken as an exclusive lock.
     pub(crate) wants_permit: bool,
+    /// True if the backend is in this process. It has no outages, and loses no notification.
+    pub(crate) is_in_process: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -432,7 +434,7 @@ impl CallOptions {
 impl ResolvedOptions {
     /// Returns true if the call may poll less often than a position in a wait queue usually needs.
     pub(crate) fn is_patient(&self) -> bool {
-        (self.lease.is_leader && self.backoff.1 > DEFAULT_BACKOFF.1) || self.job_age.is_some()
+        self.is_in_process || self.job_age.is_some() || (self.lease.is_leader && self.backoff.1 > DEFAULT_BACKOFF.1)
     }
 
     /// Validates the options and fills in the manager's defaults.
@@ -498,6 +500,7 @@ impl ResolvedOptions {
             caller: Caller::Outside,
             accepts_result: false,
             wants_permit: options.permits.is_some(),
+            is_in_process: false,
         })
     }
 }

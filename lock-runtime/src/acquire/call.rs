@@ -216,6 +216,9 @@ impl<'a> AcquireCall<'a> {
 
     /// Returns when a waiter that does not poll sends a request of its own, to detect an outage.
     fn next_outage_check(&self, last_reply: Option<&LastReply>, now: BootInstant) -> BootInstant {
+        if self.options.is_in_process {
+            return BootInstant::NEVER;
+        }
         if let Some(deadline) = self.limits.passive_deadline(now) {
             return deadline.max(self.next_request);
         }

@@ -7,7 +7,7 @@ use crate::backend::Coverage;
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, token_of};
-use crate::options::ResolvedOptions;
+use crate::options::{MAX_DURATION, ResolvedOptions};
 
 /// The longest poll interval of a waiter that is in the server's wait queue, unless it is patient.
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -16,7 +16,7 @@ pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_JOB_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) struct Polls {
-    /// The call's option `backoff`.
+    /// The call's option `backoff`. In process, a waiter wakes only for a notification or an expiry.
     limits: (Duration, Duration),
     backoff: JitteredBackoff,
     /// True for a job, while it may poll less often behind one holder.
@@ -27,11 +27,12 @@ pub(super) struct Polls {
 
 impl Polls {
     pub(super) fn new(options: &ResolvedOptions) -> Self {
-        let limits = options.backoff;
+        let never = options.is_in_process.then_some((MAX_DURATION, MAX_DURATION));
+        let limits = never.unwrap_or(options.backoff);
         Self {
             limits,
             backoff: JitteredBackoff::new(limits.0, limits.1),
-            slows_down: options.job_age.is_some(),
+            slows_down: options.job_age.is_some() && !options.is_in_process,
             last_holder: (String::new(), BootInstant::NEVER),
         }
     }

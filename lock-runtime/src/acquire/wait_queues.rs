@@ -245,8 +245,10 @@ impl Queues {
             && let Some(queue) = self.by_name.get_mut(&old)
         {
             queue.calls.remove(&place);
+            let was_behind = queue.calls.keys().next() < Some(&place);
             match queue.first() {
                 None => drop(self.by_name.remove(&old)),
+                Some(first) if was_behind && self.never_polls(first) => self.wake([first]),
                 Some(first) => self.notify(first),
             }
         }
@@ -255,7 +257,8 @@ impl Queues {
             let first = queue.first();
             queue.calls.insert(place, id);
             // The first waiter now also polls for this call, so it must not sleep on.
-            self.wake(first.filter(|first| self.is_patient(*first) && !self.is_patient(id)));
+            let must_wake = |first: &_| self.never_polls(*first) || (self.is_patient(*first) && !self.is_patient(id));
+            self.wake(first.filter(must_wake));
         }
     }
 
@@ -291,6 +294,11 @@ impl Queues {
             .get(&id)
             .and_then(|waiter| self.by_name.get(waiter.queue_name()?));
         queue.is_some_and(|queue| queue.calls.values().all(|id| self.is_patient(*id)))
+    }
+
+    /// A first waiter that never polls must be woken to tell the backend the length of its queue.
+    fn never_polls(&self, id: CallId) -> bool {
+        self.waiters.get(&id).is_some_and(|waiter| waiter.options.is_in_process)
     }
 
     fn is_patient(&self, id: CallId) -> bool {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::BackendFuture;
+use super::{BackendFuture, Subscription};
 
 /// The server's time, and the records in the order of [`RecordKind::ALL`].
 pub(crate) type TimedRecords = (u64, [Option<Record>; 3]);
@@ -11,6 +11,11 @@ pub(crate) type TimedRecords = (u64, [Option<Record>; 3]);
 /// milliseconds since 1970, by the server's clock.
 pub(crate) trait ScheduleBackend: Send + Sync {
     fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords>;
+
+    /// Subscribes to the changes of the records. Returns `None` if only a read is sure to find them.
+    fn changes(&self, _name: &str) -> Option<Box<dyn Subscription>> {
+        None
+    }
 
     /// Replaces the record, unless the stored record has a larger number. A late or repeated write
     /// is therefore harmless.

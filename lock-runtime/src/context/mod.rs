@@ -203,6 +203,7 @@ impl ManagerContext {
     pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
         let mut resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
         resolved.lease.may_return_early &= !self.wait_for_release;
+        resolved.is_in_process = self.capabilities.is_in_process;
         if options.stopped_by == StoppedBy::Caller {
             resolved.wait.outage = self.outage_timeout;
         }

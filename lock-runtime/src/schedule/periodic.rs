@@ -44,7 +44,8 @@ const MAX_POLLING: Duration = Duration::from_secs(10);
 /// The initial and the maximum delay between the attempts of one tick. It doubles each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3_600));
 /// A sleeping replica reads the records again after this long, because clocks drift, and because an
-/// operator's retry must start within a minute.
+/// operator's retry must start within a minute. With a subscription, it sleeps on until they
+/// change.
 const MAX_SLEEP: Duration = Duration::from_secs(50);
 /// The server keeps the records of a job for two periods plus this duration, so
 /// that operators can see when a job stopped running.
@@ -96,6 +97,17 @@ impl LockRequest {
     /// # async fn example(locks: lock_runtime::LockManager) {
     /// let minute = std::time::Duration::from_secs(60);
     /// tokio::spawn(locks.lock("sweep").every(minute, |tick| delete_expired(tick)));
+    /// # }
+    /// ```
+    ///
+    /// The future of `job` cannot borrow from `job` itself, as that of an `async move` closure
+    /// does. To call a method, let the task own the service:
+    ///
+    /// ```
+    /// # struct Service;
+    /// # impl Service { async fn report(&self) -> std::io::Result<()> { Ok(()) } }
+    /// # fn example(locks: lock_runtime::LockManager, service: std::sync::Arc<Service>, hour: std::time::Duration) {
+    /// tokio::spawn(async move { locks.lock("report").every(hour, |_| service.report()).await });
     /// # }
     /// ```
     ///
@@ -366,9 +378,16 @@ impl Schedule {
         // Check for a shutdown on each iteration. After a shutdown, `sleep` returns immediately, so
         // the loop would otherwise spin without yielding.
         while !self.candidate.context().is_closed_to(Caller::Outside) {
+            let changes = self.store.changes(self.key.name());
             match self.try_start().await {
                 Ok(Ok(run)) => return Ok(run),
-                Ok(Err(delay)) => self.candidate.background.sleep(delay).await,
+                Ok(Err(delay)) => {
+                    let (background, end) = (&self.candidate.background, self.now().plus(delay));
+                    background.sleep(delay.min(MAX_SLEEP)).await;
+                    if let Some(mut changes) = changes.filter(|_| delay > MAX_SLEEP) {
+                        drop(background.timeout_at(end, changes.notified()).await);
+                    }
+                }
                 Err(LockError::Unavailable { reason, .. }) => {
                     self.overdue.set(true);
                     self.candidate.back_off(&reason).await;
@@ -456,7 +475,7 @@ impl Schedule {
         let (now_ms, last) = (records.now_ms, records.attempt);
         let (tick_ms, next_ms) = self.ticks.around(now_ms);
         self.period = Duration::from_millis(next_ms - tick_ms);
-        let sleep_until = |ms: u64| Next::Sleep(Duration::from_millis(ms.min(next_ms) - now_ms).min(MAX_SLEEP));
+        let sleep_until = |ms: u64| Next::Sleep(Duration::from_millis(ms.min(next_ms) - now_ms));
         let started_ms = *self.started_ms.get_or_insert(now_ms.saturating_sub(uptime_ms));
         let stored = records.success.map(|success| (success.number, success.text));
         let stored_ms = stored.as_ref().map_or(0, |(ms, _)| *ms);

@@ -214,3 +214,14 @@ async fn blocking_closure_of_job_has_manager_of_worker() {
     let ticket = locks.queue().enqueue(render()).await.unwrap();
     locks.worker().run_until(until_done(&locks, ticket)).await.unwrap();
 }
+
+#[tokio::test]
+async fn worker_with_trait_object_of_service_does_not_start() {
+    let locks = LockManager::in_memory();
+    let service: Arc<dyn Send + Sync> = Orders::new(&locks);
+    let error = locks.worker().state(service).run_until_idle().await.unwrap_err();
+    assert!(matches!(error, LockError::InvalidOption { option: "state", .. }));
+    for name in ["Arc<dyn core::marker::Send", "`jobs::methods::Orders`"] {
+        assert!(error.to_string().contains(name), "{error}");
+    }
+}

@@ -398,9 +398,10 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
         format!("{}:{id}", self.channel())
     }
 
-    /// Returns how often to look for changes that no notification has announced.
-    fn poll_interval(&self) -> Duration {
-        Duration::from_secs(10)
+    /// Returns how often to look for changes that no notification has announced, or `None` if
+    /// there are no such changes.
+    fn poll_interval(&self) -> Option<Duration> {
+        Some(Duration::from_secs(10))
     }
 
     /// Adds a job behind the other jobs that need the same lock, or schedules it.

@@ -34,7 +34,7 @@ struct LockTableState {
     /// The locks by name, sorted so that `list` can return them in pages. Expired locks may stay
     /// here until the next `sweep`.
     locks: BTreeMap<Box<str>, Lock>,
-    /// The notifier for each job channel, or owner token of a waiter. An entry without
+    /// The notifier for each job channel, schedule, or owner token of a waiter. An entry without
     /// subscribers stays until the next `sweep`.
     topics: HashMap<String, Weak<Notifier>>,
     origin: Origin,
@@ -283,7 +283,7 @@ impl LockTable {
         self.state().unix_micros(Clock::for_caller().now()) / 1_000
     }
 
-    /// Subscribes to a waiter's owner token, or to a job channel.
+    /// Subscribes to a waiter's owner token, a job channel, or the name of a schedule.
     pub(super) fn subscribe(&self, name: &str) -> NotifierSubscription {
         let mut state = self.state();
         state.sweep(Clock::for_caller().now());
@@ -292,7 +292,6 @@ impl LockTable {
         topic.subscribe()
     }
 
-    #[cfg(feature = "queue")]
     pub(super) fn notify(&self, name: &str) {
         self.change(|state| state.notify(name));
     }

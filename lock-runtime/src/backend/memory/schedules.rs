@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use super::{MemoryBackend, ready};
-use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleBackend, TimedRecords};
+use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleBackend, Subscription, TimedRecords};
 
 impl ScheduleBackend for MemoryBackend {
     fn read<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, TimedRecords> {
         let records = RecordKind::ALL.map(|kind| self.store.schedules.lock().get(&(name.to_owned(), kind)).cloned());
         ready(Ok((self.store.unix_millis(), records)))
+    }
+
+    fn changes(&self, name: &str) -> Option<Box<dyn Subscription>> {
+        Some(Box::new(self.store.subscribe(name)))
     }
 
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, _timeout: Duration) -> BackendFuture<'a, ()> {
@@ -21,16 +25,20 @@ impl ScheduleBackend for MemoryBackend {
         if records.get(&key).is_none_or(|old| old.number <= new.number) {
             records.insert(key, new);
         }
+        drop(records);
+        self.store.notify(name);
         ready(Ok(()))
     }
 
     #[cfg(feature = "once")]
     fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, _timeout: Duration) -> BackendFuture<'a, bool> {
-        ready(Ok(match kind {
+        let was_stored = match kind {
             Some(kind) => self.store.schedules.lock().remove(&(name.to_owned(), kind)).is_some(),
             None => self
                 .store
                 .forget(name, crate::background::clock::Clock::for_caller().now()),
-        }))
+        };
+        self.store.notify(name);
+        ready(Ok(was_stored))
     }
 }

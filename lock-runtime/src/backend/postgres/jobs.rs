@@ -85,8 +85,8 @@ impl JobBackend for PostgresJobBackend {
 
     /// A job that is enqueued in the application's transaction sends no notification, and a pooler
     /// passes on none.
-    fn poll_interval(&self) -> Duration {
-        Duration::from_millis(500)
+    fn poll_interval(&self) -> Option<Duration> {
+        Some(Duration::from_millis(500))
     }
 
     fn enqueue(&self, job: &NewJob, timeout: Duration) -> Reply<EnqueueReply> {

@@ -263,15 +263,39 @@ impl Functions {
         }
     }
 
-    /// Returns a warning for each `#[state]` parameter for which this worker has no value. A
-    /// missing value is not an error, because other workers may be able to run the function.
-    pub(crate) fn missing_states<'a>(&'a self, state: &'a WorkerState) -> impl Iterator<Item = String> + 'a {
+    /// Returns the function and the type of each `#[state]` parameter for which this worker has no
+    /// value. That alone is no error, because other workers may be able to run the function.
+    pub(crate) fn missing_states(&self, state: &WorkerState) -> impl Iterator<Item = (&'static str, &'static str)> {
         // Skip the entries for `formerly` paths, so that each function is reported only once.
         let functions = self.0.iter().filter(|(path, function)| **path == function.path);
         functions.flat_map(move |(path, function)| {
             let missing = function.states().filter(|input| !(input.is_in)(state));
-            missing.map(|input| Unreadable::state(path, input.name).reason)
+            missing.map(|input| (*path, input.name))
         })
+    }
+
+    /// Fails if a value serves no function while another is missing. It then has the wrong type.
+    pub(crate) fn check_states(&self, state: &WorkerState) -> Result<(), LockError> {
+        let wanted = || self.0.values().flat_map(|function| function.states());
+        let unused = state
+            .values()
+            .filter(|(_, value)| !wanted().any(|it| (it.is_in)(value)));
+        let Some(unused) = unused.map(|(name, _)| name).min() else {
+            return Ok(());
+        };
+        let missing: BTreeMap<_, _> = self.missing_states(state).map(|(path, name)| (name, path)).collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let missing: Vec<_> = missing
+            .iter()
+            .map(|(name, path)| format!("`{path}` needs a `{name}`"))
+            .collect();
+        let reason = format!(
+            "no queued function takes the worker's `{unused}`, but {}; pass exactly that type, or an `Arc` of it",
+            missing.join(", and ")
+        );
+        Err(LockError::invalid_option(None, "state", reason))
     }
 
     pub(crate) fn get(&self, path: &str) -> Option<&'static Function> {
@@ -380,13 +404,13 @@ mod tests {
     }
 
     #[test]
-    fn warning_names_function_and_missing_state_type() {
+    fn unused_state_is_refused_only_if_another_is_missing() {
         let functions = Functions::of([&SHIP].into_iter()).ok().unwrap();
-        assert_eq!(functions.missing_states(&WorkerState::default().with(7_u8)).count(), 0);
-        let missing: Vec<_> = functions.missing_states(&WorkerState::default()).collect();
-        assert!(
-            matches!(missing.as_slice(), [one] if one.contains("`shop::ship`") && one.contains("`u8`")),
-            "{missing:?}"
-        );
+        let (none, unused) = (WorkerState::default(), WorkerState::default().with(7_i32));
+        assert_eq!(Vec::from_iter(functions.missing_states(&none)), [("shop::ship", "u8")]);
+        assert!(functions.check_states(&none).is_ok());
+        let error = functions.check_states(&unused).unwrap_err().to_string();
+        assert!(error.contains("`i32`, but `shop::ship` needs a `u8`"), "{error}");
+        assert!(functions.check_states(&unused.with(std::sync::Arc::new(7_u8))).is_ok());
     }
 }

@@ -1,18 +1,32 @@
 //! The values for `self` and for `#[state]` parameters: one value of each type.
 
-use std::any::{Any, TypeId};
+use std::any::{Any, TypeId, type_name};
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// A value of type `T` is stored as a `Box<T>`, so that it can also be looked up for an unsized
-/// `T`.
 #[derive(Clone, Default)]
-pub(crate) struct WorkerState(Arc<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>);
+pub(crate) struct WorkerState(Arc<HashMap<TypeId, Value>>);
+
+#[derive(Clone)]
+struct Value {
+    type_name: &'static str,
+    /// A `Box<T>`, so that it can also be looked up for an unsized `T`.
+    boxed: Arc<dyn Any + Send + Sync>,
+}
 
 impl WorkerState {
     pub(crate) fn with<T: Any + Send + Sync>(mut self, value: T) -> Self {
-        Arc::make_mut(&mut self.0).insert(TypeId::of::<T>(), Arc::new(Box::new(value)));
+        let (type_name, boxed) = (type_name::<T>(), Arc::new(Box::new(value)));
+        Arc::make_mut(&mut self.0).insert(TypeId::of::<T>(), Value { type_name, boxed });
         self
+    }
+
+    /// Returns the type of each value, and a state that has only that value.
+    pub(crate) fn values(&self) -> impl Iterator<Item = (&'static str, Self)> {
+        let alone = |id: TypeId, value: &Value| Self(Arc::new(HashMap::from([(id, value.clone())])));
+        self.0
+            .iter()
+            .map(move |(id, value)| (value.type_name, alone(*id, value)))
     }
 
     /// Returns the value of type `T`, or else the one in the `Arc<T>`.
@@ -24,6 +38,7 @@ impl WorkerState {
     fn exactly<T: Any + ?Sized>(&self) -> Option<&T> {
         self.0
             .get(&TypeId::of::<T>())?
+            .boxed
             .downcast_ref::<Box<T>>()
             .map(Box::as_ref)
     }

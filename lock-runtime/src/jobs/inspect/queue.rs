@@ -83,10 +83,14 @@ impl Queue {
     /// Enqueues a call of a function with `on_conflict = "queue"`, even if its lock is free.
     /// Returns the job's ticket once the server has stored the job.
     ///
-    /// Pass the function's future directly, without `.await`. Its body does not run here, but code
-    /// that you wrap around the function does. The job runs after the earlier jobs for its key. To
-    /// run it later, add [`delay`](Enqueue::delay) or [`at`](Enqueue::at). With `coalesce`, the
-    /// ticket may be that of an earlier call.
+    /// Pass the function's future directly, without `.await`. The job runs after the earlier
+    /// jobs for its key. To run it later, add [`delay`](Enqueue::delay) or [`at`](Enqueue::at).
+    /// With `coalesce`, the ticket may be that of an earlier call.
+    ///
+    /// The body does not run here. **Code around the function, such as a decorator's, runs now**,
+    /// also the part after the call, as if the call had succeeded. The job runs without that code.
+    /// To include it, enqueue a function that calls the decorator: see
+    /// [`guide::services`](crate::guide::services).
     ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
@@ -255,11 +259,11 @@ impl Queue {
                 FindReply::Cancelled => return Ok(JobOutcome::Cancelled),
                 FindReply::Nothing => return Ok(JobOutcome::Unknown),
             }
-            let _woken = unconstrained(timeout(
-                WAIT_POLL_INTERVAL.min(client.store.poll_interval()),
-                subscription.notified(),
-            ))
-            .await;
+            let notified = subscription.notified();
+            match client.store.poll_interval() {
+                Some(interval) => drop(unconstrained(timeout(interval.min(WAIT_POLL_INTERVAL), notified)).await),
+                None => drop(unconstrained(notified).await),
+            }
         }
     }
 

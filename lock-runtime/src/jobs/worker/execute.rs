@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use tokio::sync::watch;
 use tracing::Instrument;
 
 use super::telemetry;
@@ -35,6 +36,8 @@ pub(super) struct WorkerContext {
     pub(super) state: WorkerState,
     /// The unsupported functions that this worker has already warned about.
     pub(super) reported_functions: Mutex<HashSet<String>>,
+    /// Sent after each poll: false if the poll has found no job, and no earlier one is left.
+    pub(super) is_busy: watch::Sender<bool>,
 }
 
 impl WorkerContext {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -35,6 +35,8 @@ pub(super) struct JobLeases {
     pub(super) lease: Duration,
     /// The job leases to extend, by job id and token, each with its [`JobLease::recalled`].
     held: Mutex<BTreeMap<(Uuid, Uuid), CancellationToken>>,
+    /// Notified when a job lease is added to `held`.
+    added: Notify,
     /// The groups and the same signals of the parked jobs, by the time of their lease and its
     /// token.
     parked: Mutex<BTreeMap<(BootInstant, Uuid), (String, CancellationToken)>>,
@@ -53,6 +55,7 @@ impl JobLeases {
             client,
             lease,
             held: Mutex::default(),
+            added: Notify::new(),
             settling: TaskTracker::new(),
             parked: Mutex::default(),
             stopping: CancellationToken::new(),
@@ -77,6 +80,9 @@ impl JobLeases {
     async fn heartbeat(self: Arc<Self>) {
         let clock = self.client.background.clock;
         loop {
+            if self.held.lock().is_empty() {
+                self.added.notified().await;
+            }
             clock.sleep_until(clock.now().plus(self.lease / 3)).await;
             self.extend_all().await;
         }
@@ -145,6 +151,7 @@ impl JobLease {
     pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob, requested: BootInstant) -> Self {
         let recalled = leases.stopping.child_token();
         leases.held.lock().insert((job.id, job.token), recalled.clone());
+        leases.added.notify_one();
         Self {
             leases: Arc::clone(leases),
             id: job.id,

@@ -1,6 +1,7 @@
 //! The worker: runs jobs, each under its lock, until it is stopped.
 
 mod execute;
+mod idle;
 mod job_lease;
 mod poll;
 mod slots;
@@ -13,10 +14,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
+
 use self::execute::WorkerContext;
 use self::poll::Settings;
 use crate::error::LockError;
 use crate::jobs::client::JobClient;
+use crate::jobs::declare::arguments::Unreadable;
 use crate::jobs::declare::registry::Functions;
 use crate::jobs::declare::state::WorkerState;
 use crate::manager::LockManager;
@@ -54,7 +58,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// locks.worker().state(database).concurrency(8).run_until(stopped).await
 /// # }
 /// ```
-#[must_use = "a worker does nothing until you call `run_until`"]
+#[must_use = "a worker does nothing until you call `run_until` or `run_until_idle`"]
 pub struct Worker {
     manager: LockManager,
     state: WorkerState,
@@ -86,7 +90,8 @@ impl LockManager {
 
 impl Worker {
     /// Sets the value for the methods with `self: &T`, and for all `#[state]` parameters of the
-    /// type `&T`. An `Arc<T>` also serves `&T`, unless the worker has a `T`.
+    /// type `&T`. An `Arc<T>` also serves `&T`, unless the worker has a `T`. An
+    /// `Arc<dyn Trait>` serves only `&dyn Trait`, not the type behind it.
     ///
     /// There is one value for each type: a second one replaces the first.
     ///
@@ -157,8 +162,8 @@ impl Worker {
     }
 
     /// Sets how often an idle worker looks for jobs that nothing has announced. Announced jobs
-    /// start at once, whatever this is. It must be above zero. The default is 10 s, and 500 ms on
-    /// PostgreSQL.
+    /// start at once, whatever this is. It must be above zero. The default is 10 s, 500 ms on
+    /// PostgreSQL, and never on `memory://`.
     ///
     /// PostgreSQL announces no job that is enqueued in your transaction, and none at all through a
     /// pooler without a `notifications_url`. A long interval also slows down the queue's metrics.
@@ -211,6 +216,8 @@ impl Worker {
     ///   if a queued trait method has the name of an inherent method,
     ///   if a function has two `#[state]` parameters of the same type, or if an option of the
     ///   worker is out of bounds;
+    /// - [`LockError::InvalidOption`], if a [`state`](Self::state) serves no function while a
+    ///   function lacks its state;
     /// - [`LockError::Unsupported`], if the backend has no job queue;
     /// - [`LockError::ShutDown`], if the manager is shut down.
     ///
@@ -224,12 +231,61 @@ impl Worker {
     /// Dropping the future drops the running bodies and releases their locks. Other workers run
     /// their jobs again.
     pub async fn run_until<F: Future>(self, stop: F) -> Result<(), LockError> {
-        let ended = self.run(stop).await;
-        // The future is often spawned and never awaited. No error of a worker has a key to redact.
-        ended.inspect_err(|error| crate::telemetry::stopped("a job worker", error, false))
+        self.run(|_, _| stop).await
     }
 
-    async fn run<F: Future>(self, stop: F) -> Result<(), LockError> {
+    /// Runs jobs until none that this worker can run is due, running or waiting for its lock, here
+    /// or in another worker. Use it in a test, or in a process that drains the queue and exits.
+    ///
+    /// Jobs for later stay in the queue. So do retries that are not due yet, and the jobs behind
+    /// them. A job that fails is no error here: look at [`Queue::counts`](crate::jobs::Queue::counts).
+    ///
+    /// ```
+    /// use lock_runtime::{LockError, LockManager, distributed_lock};
+    ///
+    /// #[distributed_lock(key = "order:<id>", on_conflict = "queue")]
+    /// async fn ship(id: u64) -> Result<(), LockError> {
+    ///     Ok(())
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), LockError> {
+    /// let locks = LockManager::in_memory();
+    /// locks.queue().enqueue(ship(7)).await?;
+    /// locks.worker().run_until_idle().await?;
+    /// assert_eq!(locks.queue().counts().await?.due, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// It also returns when the manager is shut down. Errors, panics and cancel safety are those of
+    /// [`run_until`](Self::run_until).
+    pub async fn run_until_idle(self) -> Result<(), LockError> {
+        self.run(idle::until_idle).await
+    }
+
+    async fn run<F: Future>(self, stop: impl FnOnce(Arc<WorkerContext>, JobClient) -> F) -> Result<(), LockError> {
+        // The future is often spawned and never awaited. No error of a worker has a key to redact.
+        let log = |error: &LockError| crate::telemetry::stopped("a job worker", error, false);
+        let (functions, client) = self.prepare().inspect_err(log)?;
+        let context = Arc::new(WorkerContext {
+            manager: self.manager,
+            functions,
+            state: self.state,
+            reported_functions: Mutex::default(),
+            is_busy: watch::Sender::new(true),
+        });
+        let counts = report_counts(&context, self.settings.poll_interval, &client);
+        let stop = stop(Arc::clone(&context), client.clone());
+        tokio::select! {
+            biased;
+            () = poll::run_until(self.settings, Arc::clone(&context), client.clone(), stop) => {}
+            () = counts => {}
+        }
+        Ok(())
+    }
+
+    fn prepare(&self) -> Result<(Functions, JobClient), LockError> {
         let invalid = |reason: String| Err(LockError::InvalidWorker { reason });
         if self.settings.concurrency == 0 {
             return invalid("`concurrency` is 0, so no job would ever run; set it to at least 1".to_owned());
@@ -250,29 +306,17 @@ impl Worker {
             return Err(LockError::ShutDown { key: None });
         }
         let functions = Functions::of_this_program()?;
+        functions.check_states(&self.state)?;
         functions
             .missing_states(&self.state)
-            .for_each(|missing| telemetry::state_missing(&missing));
-        let client = JobClient::new(&self.manager, None)?;
-        let counts = report_counts(self.manager.clone(), poll_interval.unwrap_or_default());
-        let context = Arc::new(WorkerContext {
-            manager: self.manager,
-            functions,
-            state: self.state,
-            reported_functions: Mutex::default(),
-        });
-        tokio::select! {
-            biased;
-            () = poll::run_until(self.settings, context, client, stop) => {}
-            () = counts => {}
-        }
-        Ok(())
+            .for_each(|(path, name)| telemetry::state_missing(&Unreadable::state(path, name).reason));
+        Ok((functions, JobClient::new(&self.manager, None)?))
     }
 }
 
 /// Reports the queue metrics while the worker runs. Never returns.
 #[cfg(feature = "metrics")]
-async fn report_counts(manager: LockManager, min_interval: Duration) {
+async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>, client: &JobClient) {
     struct Counted;
     impl Drop for Counted {
         fn drop(&mut self) {
@@ -280,12 +324,14 @@ async fn report_counts(manager: LockManager, min_interval: Duration) {
         }
     }
     let _counted = Counted;
-    let mut interval = tokio::time::interval(COUNT_INTERVAL.max(min_interval));
+    let mut interval = tokio::time::interval(COUNT_INTERVAL.max(poll_interval.unwrap_or_default()));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (never_polls, mut is_busy) = (client.store.poll_interval().is_none(), context.is_busy.subscribe());
     loop {
         interval.tick().await;
+        let was_idle = !*is_busy.borrow_and_update();
         // Ignore errors: the worker's poll loop logs outages.
-        if let Ok(counts) = manager.queue().counts().await {
+        if let Ok(counts) = context.manager.queue().counts().await {
             // These counts must be in the order of `metrics::QUEUE_STATES`.
             let jobs = [
                 counts.due,
@@ -297,11 +343,15 @@ async fn report_counts(manager: LockManager, min_interval: Duration) {
             ];
             crate::telemetry::metrics::queue(Some((jobs, counts.oldest_due.unwrap_or_default())));
         }
+        // Such a backend announces each change, and the worker then polls.
+        if never_polls && was_idle {
+            drop(is_busy.changed().await);
+        }
     }
 }
 
 #[cfg(not(feature = "metrics"))]
-fn report_counts(_manager: LockManager, _min_interval: Duration) -> std::future::Pending<()> {
+fn report_counts(_: &WorkerContext, _: Option<Duration>, _: &JobClient) -> std::future::Pending<()> {
     std::future::pending()
 }
 

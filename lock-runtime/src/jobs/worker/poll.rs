@@ -74,6 +74,7 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
                 for turn in turns {
                     running.spawn(boxed(run_job(Arc::clone(&context), Arc::new(turn))));
                 }
+                context.is_busy.send_replace(!running.is_empty());
             }
             Some(ended) = running.join_next() => {
                 telemetry::run_ended(&ended);
@@ -137,9 +138,10 @@ struct Poller<'a> {
     slots: &'a Arc<Slots>,
     worker_id: Uuid,
     concurrency: usize,
-    interval: Duration,
+    /// `None` if notifications and replies announce every job.
+    interval: Option<Duration>,
     in_flight: FuturesUnordered<BoxFuture<'a, (Poll, BackendResult<PollReply>)>>,
-    next: Instant,
+    next: Option<Instant>,
     /// When to poll if the worker has no room for more jobs. That poll asks for no jobs, and only
     /// tells the backend that the worker is alive.
     next_without_room: Instant,
@@ -169,11 +171,9 @@ impl<'a> Poller<'a> {
             worker_id: Uuid::new_v4(),
             slots,
             concurrency: settings.concurrency,
-            interval: settings
-                .poll_interval
-                .unwrap_or_else(|| leases.client.store.poll_interval()),
+            interval: settings.poll_interval.or_else(|| leases.client.store.poll_interval()),
             in_flight: FuturesUnordered::new(),
-            next: now,
+            next: Some(now),
             next_without_room: now,
             not_before: now,
             last_checked: 0,
@@ -184,32 +184,37 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Returns the time of the next poll, or `None` if a poll is in flight and no further one may
-    /// start yet.
+    /// Returns the time of the next poll, or `None` if it must wait for a reply or a
+    /// notification.
     fn next_poll(&self, room: usize) -> Option<Instant> {
         if self.in_flight.is_empty() {
             let asks_for_jobs = room > 0 || !self.unanswered.is_empty();
-            return Some(if asks_for_jobs {
+            return if asks_for_jobs {
                 self.next
             } else {
-                self.next_without_room
-            });
+                Some(self.next_without_room)
+            };
         }
         let may_overlap = self.outage.is_none()
             && self.supported.is_empty()
             && self.in_flight.len() < MAX_POLLS_IN_FLIGHT
             && room >= self.concurrency.div_ceil(MAX_POLLS_IN_FLIGHT).min(JOBS_PER_POLL);
-        may_overlap.then_some(self.next)
+        self.next.filter(|_| may_overlap)
+    }
+
+    /// Plans a poll for `at`, unless one is planned earlier.
+    fn poll_by(&mut self, at: Instant) {
+        self.next = Some(self.next.map_or(at, |next| next.min(at)));
     }
 
     fn poll_soon(&mut self) {
-        self.next = self.next.min(self.not_before.max(Instant::now()));
+        self.poll_by(self.not_before.max(Instant::now()));
     }
 
     /// Polls without the debounce, but keeps the backoff of an outage.
     fn poll_now(&mut self) {
         if self.outage.is_none() {
-            self.next = Instant::now();
+            self.next = Some(Instant::now());
         }
     }
 
@@ -219,7 +224,7 @@ impl<'a> Poller<'a> {
             let reserved = self.slots.reserve(JOBS_PER_POLL);
             (self.request(reserved.len()), reserved)
         });
-        self.next = Instant::now() + self.interval;
+        self.next = self.interval.map(|interval| Instant::now() + interval);
         self.next_without_room = Instant::now() + FULL_POLL_INTERVAL;
         self.in_flight.push(Box::pin(async move {
             if is_repeated {
@@ -251,9 +256,9 @@ impl<'a> Poller<'a> {
                 self.leases.client.record_failure(&failure);
                 // If several polls fail together, advance the backoff only once.
                 if self.not_before <= Instant::now() {
-                    self.not_before = Instant::now() + self.retry_delays.next().unwrap_or(self.interval);
+                    self.not_before = Instant::now() + self.retry_delays.next().unwrap_or(FULL_POLL_INTERVAL);
                 }
-                self.next = self.not_before;
+                self.next = Some(self.not_before);
                 self.unanswered.push_back(poll);
                 Vec::new()
             }
@@ -271,14 +276,9 @@ impl<'a> Poller<'a> {
         self.check_unsupported(&reply.unsupported);
         let found_unsupported = !reply.unsupported.is_empty();
         let may_be_more = is_full || found_unsupported || !self.supported.is_empty() || !self.unanswered.is_empty();
-        let delay = if may_be_more {
-            Duration::ZERO
-        } else {
-            reply.next.unwrap_or(self.interval)
-        };
-        // Schedule the next poll after `delay`, but keep `self.next` if that is sooner: `poll_soon`
-        // may have asked for an earlier poll while this request was in flight.
-        self.next = self.next.min(now + delay.min(self.interval));
+        if let Some(delay) = if may_be_more { Some(Duration::ZERO) } else { reply.next } {
+            self.poll_by(now + delay);
+        }
         for job in &reply.dead {
             telemetry::dead_lettered(&self.leases.client.context, job);
         }

@@ -42,10 +42,18 @@ impl JobTable {
         self.check_unsupported(request, &mut reply, now);
         let next = self.heads.first().into_iter().chain(self.running.first());
         let next = next
-            .map(|(at, _)| at)
-            .chain(self.scheduled.keys().next().map(|(at, _)| at));
+            .map(|(at, _)| *at)
+            .chain(self.scheduled.keys().next().map(|(at, _)| *at))
+            .chain(self.next_death(request, now));
         reply.next = next.map(|at| Duration::from_millis(at.saturating_sub(now))).min();
         reply
+    }
+
+    /// Returns when the oldest unsupported job may become a dead letter.
+    fn next_death(&self, request: &LeaseJobsRequest, now: u64) -> Option<u64> {
+        let expires = self.unsupported.keys().next()?.div_ceil(1_000) + millis(request.max_unsupported_time);
+        // An expired job is still here only because some worker has not checked it.
+        Some(if expires > now { expires } else { now + WORKER_MEMORY_MS })
     }
 
     /// Adds to the reply the unsupported jobs that this worker has not seen yet, so that it can

@@ -88,6 +88,10 @@ impl JobBackend for MemoryJobBackend {
         &self.channel
     }
 
+    fn poll_interval(&self) -> Option<Duration> {
+        None
+    }
+
     fn enqueue(&self, job: &NewJob, _timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
         self.step(|table, now| table.enqueue(job, now))
     }

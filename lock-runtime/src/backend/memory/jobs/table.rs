@@ -1,7 +1,7 @@
 //! The in-memory table of jobs, and the operations that enqueue, cancel and retry jobs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
@@ -10,7 +10,8 @@ use crate::duration::millis;
 
 #[derive(Default)]
 pub(super) struct Notifications {
-    /// True if the workers should be woken, because there may be a job for them to lease.
+    /// True if the workers should be woken, because there may be a job for them to lease, or
+    /// because their metrics are out of date.
     pub(super) jobs_changed: bool,
     pub(super) ended: Vec<Uuid>,
 }
@@ -49,6 +50,8 @@ pub(super) struct JobTable {
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
+    /// The most milliseconds by which a paused test clock was seen ahead of the system's clock.
+    lead: u64,
     /// The current operation's notifications. They are sent after the table is unlocked, so that
     /// wakers do not run under the mutex.
     pub(super) notifications: Notifications,
@@ -126,7 +129,7 @@ impl JobTable {
         }
         // `now` is rounded down, and no job may be early.
         let rounding = new.due.after_ms.min(1);
-        let due = (now + new.due.after_ms + rounding).max(new.due.at_ms);
+        let due = (now + new.due.after_ms + rounding).max(self.own_time(new.due.at_ms, now));
         let job = StoredJob {
             group: new.group.clone(),
             sequence: 0,
@@ -155,13 +158,20 @@ impl JobTable {
         EnqueueReply::Stored
     }
 
+    /// Converts a time from the caller's `SystemTime`, which a paused clock does not move, to this
+    /// table's clock. The lead never shrinks, so that jobs for one time keep their order.
+    fn own_time(&mut self, system_ms: u64, now: u64) -> u64 {
+        let system_now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis);
+        self.lead = self.lead.max(now.saturating_sub(system_now));
+        system_ms + self.lead
+    }
+
     fn schedule(&mut self, id: Uuid, mut job: StoredJob) {
         self.sequence += 1;
         (job.sequence, job.phase) = (self.sequence, JobPhase::Scheduled);
         self.scheduled.insert((job.due, job.sequence), id);
         self.jobs.insert(id, job);
-        // The workers sleep until the earliest time that they know.
-        self.notifications.jobs_changed |= self.scheduled.values().next() == Some(&id);
+        self.notifications.jobs_changed = true;
     }
 
     /// Lets the scheduled jobs that are due join their groups.
@@ -283,6 +293,7 @@ impl JobTable {
             Some(JobPhase::Running { .. }) => Cancellation::Running,
             Some(_) => {
                 self.remove(id, FindReply::Cancelled, now);
+                self.notifications.jobs_changed = true;
                 Cancellation::Cancelled
             }
         }

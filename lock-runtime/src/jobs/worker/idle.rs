@@ -1,0 +1,67 @@
+//! Finds out when no job is left that a worker can run now.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::execute::WorkerContext;
+use crate::backend::BackendResult;
+use crate::backend::jobs::JobState;
+use crate::jobs::client::JobClient;
+
+/// How often to look whether other workers have finished their jobs.
+const INTERVAL: Duration = Duration::from_millis(100);
+const JOBS_PER_PAGE: u32 = 1_000;
+
+/// Returns when no job that this worker can run is due, running or waiting for its lock.
+pub(super) async fn until_idle(context: Arc<WorkerContext>, client: JobClient) {
+    let mut is_busy = context.is_busy.subscribe();
+    loop {
+        // This cannot fail, because `context` has the sender.
+        drop(is_busy.wait_for(|is_busy| !is_busy).await);
+        match is_idle(&context, &client).await {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(failure) => client.record_failure(&failure),
+        }
+        drop(timeout(INTERVAL, is_busy.changed()).await);
+    }
+}
+
+async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<bool> {
+    // `Due` comes last, because a job in any other state blocks the due jobs of its key.
+    let states = [
+        JobState::Delayed,
+        JobState::Unsupported,
+        JobState::Running,
+        JobState::Due,
+    ];
+    let (mut blocked_keys, mut out_of_reach) = (HashSet::new(), 0);
+    for state in states {
+        let first = out_of_reach;
+        loop {
+            let offset = out_of_reach - first;
+            let page = client.request(move |store, timeout| store.list(state, offset, JOBS_PER_PAGE, timeout));
+            let page = page.await?;
+            if page.is_empty() {
+                break;
+            }
+            for job in page {
+                // A delayed job without an error only takes turns in waiting for its lock.
+                let is_retry = state == JobState::Delayed && job.error.is_some();
+                if !is_retry && !blocked_keys.contains(&job.group) && context.supports(&job.payload) {
+                    return Ok(false);
+                }
+                if state != JobState::Due {
+                    blocked_keys.insert(job.group);
+                }
+                out_of_reach += 1;
+            }
+        }
+    }
+    // The lists miss a job that changes its state between two of them. The counts do not.
+    let counts = client.request(|store, timeout| store.count(timeout)).await?.counts;
+    Ok(counts.delayed + counts.unsupported + counts.running + counts.due <= out_of_reach)
+}

@@ -1,0 +1,104 @@
+//! `run_until_idle` returns when no job is left that its worker can run now.
+
+use std::time::Duration;
+
+use lock_runtime::LockManager;
+use lock_runtime::jobs::JobState;
+use lock_tests::{Fixture, TIMEOUT, each_backend, poll_until, spawn, within};
+use tokio::time::sleep;
+
+use crate::functions;
+use crate::support::{Action, Shop, counts, fail, get_job, hold, ms, old_worker, until_postponed, until_unsupported};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+async fn drain(shop: &Shop, locks: &LockManager) {
+    let worker = shop.worker(locks).concurrency(2).run_until_idle();
+    within(TIMEOUT, "the worker is idle", spawn(worker))
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+#[tokio::test]
+async fn worker_runs_backlog_and_leaves_jobs_for_later() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        drain(&shop, locks).await;
+        let ship = |order, action| {
+            locks
+                .queue()
+                .enqueue(functions::ship(&shop, order, "job".into(), action))
+        };
+        for number in 0..20 {
+            ship(number % 3, Action::Sleep { ms: 5 }).await.unwrap();
+        }
+        let later = ship(0, Action::Succeed).delay(DAY).await.unwrap();
+        shop.enqueue_free(4, "dead", fail()).await;
+        drain(&shop, locks).await;
+        assert_eq!(shop.finished().len(), 20);
+        assert_eq!(counts(locks).await, [0, 0, 0, 1]);
+        assert_eq!(get_job(locks, later).await.state(), JobState::Scheduled);
+    })
+    .await;
+}
+
+#[lock_runtime::distributed_lock(key = "order:<order>", on_conflict = "queue", retry_delay = "1h")]
+async fn fail_for_an_hour(order: u64) -> Result<(), crate::support::ShopError> {
+    Err(crate::support::ShopError::Refused("not yet".into()))
+}
+
+#[tokio::test]
+async fn retry_that_is_not_due_stays_with_jobs_behind_it() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let failing = locks.queue().enqueue(fail_for_an_hour(1)).await.unwrap();
+        shop.enqueue(1, "behind", Action::Succeed).await;
+        drain(&shop, locks).await;
+        assert_eq!(get_job(locks, failing).await.attempts_made(), 1);
+        assert_eq!(counts(locks).await, [1, 1, 0, 0]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn worker_waits_for_lock_and_for_other_workers() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let guard = hold(fixture.another_manager(), 1).await;
+        shop.enqueue_free(2, "elsewhere", Action::Gate).await;
+        let other = shop.work(fixture.another_manager());
+        shop.until_running(1).await;
+        let other = other.request_stop();
+        let parked = shop.enqueue(1, "parked", Action::Succeed).await;
+        let mut idle = Box::pin(drain(&shop, locks));
+        poll_until(&mut idle, async {
+            until_postponed(locks, parked).await;
+            sleep(ms(300)).await;
+            guard.release().await.unwrap();
+            shop.until_started(2).await;
+            sleep(ms(300)).await;
+        })
+        .await;
+        shop.open_gate(1);
+        idle.await;
+        assert_eq!(shop.finished(), ["parked", "elsewhere"]);
+        other.await.unwrap().unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn only_worker_that_can_run_job_waits_for_it() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        shop.enqueue_free(1, "first", Action::Succeed).await;
+        shop.enqueue(1, "second", Action::Succeed).await;
+        let old = old_worker(&shop, locks).run_until_idle();
+        within(TIMEOUT, "the old worker is idle", old).await.unwrap();
+        until_unsupported(locks, 1).await;
+        drain(&shop, locks).await;
+        assert_eq!(shop.finished(), ["first", "second"]);
+    })
+    .await;
+}
