@@ -8,6 +8,7 @@
 //!
 //! - [`guide::web_services`]: a locked axum handler
 //! - [`guide::protecting_data`]: a safe payment with sqlx
+//! - [`guide::services`]: methods behind traits
 //! - [`guide::jobs`]: webhooks in order
 //! - [`guide::leaders`]: a nightly job
 //!

@@ -57,6 +57,13 @@ pub mod leaders {}
 #[doc = include_str!("jobs.md")]
 pub mod jobs {}
 
+#[doc(alias = "async_trait", alias = "dyn")]
+/// Services: methods behind traits, generic services and decorators, with a test of each policy.
+///
+/// <!--
+#[doc = include_str!("services.md")]
+pub mod services {}
+
 #[doc(alias = "diesel")]
 /// Blocking code: diesel, long computations, and programs without async.
 ///
