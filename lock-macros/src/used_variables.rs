@@ -53,7 +53,7 @@ fn captured(literal: &Literal) -> Vec<Ident> {
         .flat_map(|placeholder| {
             let (name, format) = placeholder.split_once(':').unwrap_or((placeholder, ""));
             let counts = format.split_inclusive('$').filter_map(|part| part.strip_suffix('$'));
-            let counts = counts.filter_map(|part| part.rsplit(['<', '^', '>', '+', '#', '.']).next());
+            let counts = counts.filter_map(|part| part.rsplit(['<', '^', '>', '+', '-', '#', '.']).next());
             counts.map(|count| count.trim_start_matches('0')).chain([name])
         })
         // A format string may name a keyword: `{self}`, or `{type}` for `r#type`.

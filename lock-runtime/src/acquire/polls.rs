@@ -16,7 +16,7 @@ pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_JOB_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) struct Polls {
-    /// The call's option `backoff`. In process, a waiter wakes only for a notification or an expiry.
+    /// The call's option `backoff`. In process, only a notification or an expiry wakes a waiter.
     limits: (Duration, Duration),
     backoff: JitteredBackoff,
     /// True for a job, while it may poll less often behind one holder.

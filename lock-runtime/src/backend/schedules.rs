@@ -12,7 +12,7 @@ pub(crate) type TimedRecords = (u64, [Option<Record>; 3]);
 pub(crate) trait ScheduleBackend: Send + Sync {
     fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords>;
 
-    /// Subscribes to the changes of the records. Returns `None` if only a read is sure to find them.
+    /// Subscribes to the changes of the records. Returns `None` if only a read finds them all.
     fn changes(&self, _name: &str) -> Option<Box<dyn Subscription>> {
         None
     }

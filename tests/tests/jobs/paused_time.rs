@@ -107,3 +107,57 @@ async fn schedule_sleeps_until_next_tick() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn job_is_due_after_exactly_its_time() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    enqueue(&locks, &shop, "delay").delay(HOUR).await.unwrap();
+    sleep(HOUR).await;
+    shop.worker(&locks).run_until_idle().await.unwrap();
+    assert_eq!(shop.finished(), ["delay"]);
+    enqueue(&locks, &shop, "at").at(SystemTime::now() + HOUR).await.unwrap();
+    sleep(HOUR).await;
+    enqueue(&locks, &shop, "now").at(SystemTime::now()).await.unwrap();
+    shop.worker(&locks).run_until_idle().await.unwrap();
+    assert_eq!(shop.finished(), ["delay", "at", "now"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_ends_with_its_manager() {
+    let locks = LockManager::in_memory();
+    let ticket = enqueue(&locks, &Shop::new(&locks), "never").await.unwrap();
+    let (outcome, ()) = join(locks.queue().wait(ticket), async {
+        sleep(HOUR).await;
+        locks.shutdown(Duration::ZERO).await;
+    })
+    .await;
+    assert!(matches!(outcome, Err(LockError::ShutDown { .. })), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writer_wakes_when_last_reader_expires() {
+    let [readers, writers] = [(); 2].map(|()| LockManager::connect_lazy("memory://last-reader").unwrap());
+    let read = |ttl| readers.lock("job").shared().ttl(ttl).never_renew().acquire();
+    let (released, _expires) = (read(MONTH).await.unwrap(), read(HOUR * 2).await.unwrap());
+    let release = async {
+        sleep(HOUR).await;
+        drop(released);
+    };
+    let write = writers.lock("job").wait_forever().acquire();
+    drop(assert_sleeps(HOUR * 2, join(write, release)).await.0.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_passes_unpolled_one_when_its_position_expires() {
+    let [one, other] = [(); 2].map(|()| LockManager::connect_lazy("memory://unpolled").unwrap());
+    let permit = |locks: &LockManager| locks.lock("job").permits(2).ttl(MONTH).wait_forever().acquire();
+    let (released, _kept) = (permit(&one).await.unwrap(), permit(&one).await.unwrap());
+    let mut unpolled = Box::pin(permit(&one));
+    poll_until(&mut unpolled, sleep(HOUR)).await;
+    let release = async {
+        sleep(HOUR).await;
+        drop(released);
+    };
+    drop(assert_sleeps(HOUR, join(permit(&other), release)).await.0.unwrap());
+}

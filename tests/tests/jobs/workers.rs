@@ -13,12 +13,7 @@ async fn later_worker_state_replaces_state_of_same_type() {
     each_backend(async |fixture| {
         let (first, last) = (Shop::new(fixture.manager()), Shop::new(fixture.manager()));
         let ticket = first.enqueue_free(7, "job", Action::Succeed).await;
-        let worker = fixture
-            .manager()
-            .worker()
-            .state(first.clone())
-            .state(7_u32)
-            .state(last.clone());
+        let worker = fixture.manager().worker().state(first.clone()).state(last.clone());
         let worker = WorkerTask::start(worker);
         until_done(fixture.manager(), ticket).await;
         assert_eq!((first.runs("job"), last.runs("job")), (0, 1));

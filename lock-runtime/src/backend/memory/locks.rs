@@ -214,8 +214,8 @@ impl LockTable {
                     valid_until: now.plus(POSITION_TTL),
                 });
             }
-            // With `hold_at_least`, the waiters must learn when the lock will be free.
-            let told = lock.waiting.iter().filter(|_| release.after != AfterRelease::Nothing);
+            // With other holders or `hold_at_least`, the waiters must learn when the lock expires.
+            let told = lock.waiting.iter().filter(|_| !lock.holders.is_empty());
             let tokens: Vec<_> = told.map(|entry| entry.value.token.to_string()).collect();
             tokens.iter().for_each(|token| state.notify(token));
             state.settle(claim.name(), now);
@@ -463,6 +463,9 @@ impl Lock {
             .iter()
             .filter(|holder| holder.value.mode.is_compatible(value.mode));
         let first_end = sharing.map(|holder| holder.expires.since(now)).min();
+        // There may be room as soon as the position of a waiter that is not polled expires.
+        let ahead = self.waiting.iter().take_while(|entry| entry.value.token != value.token);
+        let first_end = first_end.map(|end| ahead.map(|entry| entry.valid_until.since(now)).fold(end, Duration::min));
         Some(StoredLock {
             remaining: first_end.or(oldest.remaining),
             ..oldest

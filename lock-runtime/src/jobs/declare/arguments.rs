@@ -118,7 +118,16 @@ impl<T: Lent + ?Sized> Parameter<T> {
 
     fn find<'a>(&self, arguments: &'a Stored) -> Option<&'a str> {
         let mut names = std::iter::once(&self.name).chain(self.aliases);
-        names.find_map(|name| arguments.0.get(*name)).map(|text| text.get())
+        // The compiler suggests `_note` for an unused `note`, and that must not strand its jobs.
+        let is_same = |name: &str| name.trim_start_matches('_') == self.name.trim_start_matches('_');
+        let with_other_prefix = || {
+            arguments
+                .0
+                .iter()
+                .find_map(|(name, text)| is_same(name).then_some(text))
+        };
+        let found = names.find_map(|name| arguments.0.get(*name));
+        found.or_else(with_other_prefix).map(|text| text.get())
     }
 
     fn restore(&self, found: Option<&str>) -> Result<T::Owned, Unreadable> {
@@ -243,6 +252,15 @@ mod tests {
         assert_eq!(ID.read(&old).unwrap(), 7);
         assert_eq!(COPIES.read(&old).unwrap(), 3);
         assert_eq!(NOTE.read(&old).unwrap(), None);
+    }
+
+    #[test]
+    fn leading_underscore_is_no_rename() {
+        const USED: Parameter<u64> = parameter("id");
+        const UNUSED: Parameter<u64> = parameter("_id");
+        assert_eq!(UNUSED.read(&stored(r#"{"id": 7}"#)).unwrap(), 7);
+        assert_eq!(USED.read(&stored(r#"{"_id": 7}"#)).unwrap(), 7);
+        assert_eq!(USED.read(&stored(r#"{"_id": 7, "id": 8}"#)).unwrap(), 8);
     }
 
     #[test]

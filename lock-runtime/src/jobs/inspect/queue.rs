@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::job::{Job, JobOutcome};
 use crate::backend::SubscribeTo;
 use crate::backend::jobs::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
+use crate::background::runtime::Deadline;
 use crate::duration::millis;
 use crate::error::LockError;
 use crate::jobs::client::{JobClient, StoreRequest};
@@ -259,10 +260,11 @@ impl Queue {
                 FindReply::Cancelled => return Ok(JobOutcome::Cancelled),
                 FindReply::Nothing => return Ok(JobOutcome::Unknown),
             }
-            let notified = subscription.notified();
-            match client.store.poll_interval() {
-                Some(interval) => drop(unconstrained(timeout(interval.min(WAIT_POLL_INTERVAL), notified)).await),
-                None => drop(unconstrained(notified).await),
+            let interval = client.store.poll_interval().map(|it| it.min(WAIT_POLL_INTERVAL));
+            let next_poll = Deadline::after(&client.background, interval.unwrap_or(Duration::MAX));
+            let _woken = unconstrained(next_poll.limit(subscription.notified())).await;
+            if client.background.is_stopped() {
+                return Err(LockError::ShutDown { key: None });
             }
         }
     }

@@ -93,7 +93,7 @@ impl JobBackend for MemoryJobBackend {
     }
 
     fn enqueue(&self, job: &NewJob, _timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
-        self.step(|table, now| table.enqueue(job, now))
+        self.step(|table, now| table.enqueue(job, Clock::for_caller(), now))
     }
 
     fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use uuid::Uuid;
 
 use crate::backend::jobs::{Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
+use crate::background::clock::Clock;
 use crate::duration::millis;
 
 #[derive(Default)]
@@ -50,8 +51,8 @@ pub(super) struct JobTable {
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
-    /// The most milliseconds by which a paused test clock was seen ahead of the system's clock.
-    lead: u64,
+    /// How many milliseconds a paused test clock is taken to be ahead of the system's clock.
+    lead: i64,
     /// The current operation's notifications. They are sent after the table is unlocked, so that
     /// wakers do not run under the mutex.
     pub(super) notifications: Notifications,
@@ -111,7 +112,7 @@ impl JobTable {
         self.jobs.get(&id).map(|job| &job.phase)
     }
 
-    pub(super) fn enqueue(&mut self, new: &NewJob, now: u64) -> EnqueueReply {
+    pub(super) fn enqueue(&mut self, new: &NewJob, clock: Clock, now: u64) -> EnqueueReply {
         if self.jobs.contains_key(&new.id) || self.ended.contains_key(&new.id) {
             return EnqueueReply::Stored;
         }
@@ -127,9 +128,11 @@ impl JobTable {
         if alive >= new.limit {
             return EnqueueReply::Full(alive);
         }
-        // `now` is rounded down, and no job may be early.
-        let rounding = new.due.after_ms.min(1);
-        let due = (now + new.due.after_ms + rounding).max(self.own_time(new.due.at_ms, now));
+        let due = match clock {
+            // `now` is rounded down, and no job may be early.
+            Clock::Real => (now + new.due.after_ms + new.due.after_ms.min(1)).max(new.due.at_ms),
+            Clock::Paused => (now + new.due.after_ms).max(self.paused_time(new.due.at_ms, now)),
+        };
         let job = StoredJob {
             group: new.group.clone(),
             sequence: 0,
@@ -158,12 +161,21 @@ impl JobTable {
         EnqueueReply::Stored
     }
 
-    /// Converts a time from the caller's `SystemTime`, which a paused clock does not move, to this
-    /// table's clock. The lead never shrinks, so that jobs for one time keep their order.
-    fn own_time(&mut self, system_ms: u64, now: u64) -> u64 {
-        let system_now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis);
-        self.lead = self.lead.max(now.saturating_sub(system_now));
-        system_ms + self.lead
+    /// Converts a time from the caller's `SystemTime`, which a paused clock does not move.
+    fn paused_time(&mut self, system_ms: u64, now: u64) -> u64 {
+        // Round up, as the caller has.
+        let system_now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis) + 1;
+        if system_ms <= system_now {
+            return now;
+        }
+        let lead = now.cast_signed() - system_now.cast_signed();
+        // A lead that shrinks would let this job overtake an earlier one for the same time.
+        self.lead = if self.scheduled.is_empty() {
+            lead
+        } else {
+            lead.max(self.lead)
+        };
+        system_ms.saturating_add_signed(self.lead)
     }
 
     fn schedule(&mut self, id: Uuid, mut job: StoredJob) {
