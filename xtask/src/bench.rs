@@ -35,7 +35,7 @@ pub(crate) struct Flags {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
-    /// Compare the scenarios `build`, `calls`, `busy` and `jobs`, also on PostgreSQL, with this git revision
+    /// Compare the scenarios `build`, `calls`, `nearby`, `busy` and `jobs`, also on PostgreSQL, with this git revision
     #[arg(long, value_name = "REV")]
     baseline: Option<String>,
 }
@@ -76,6 +76,9 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         }
         false => Vec::new(),
     };
+    if flags.may_select("nearby-instructions") {
+        packages::missing(shell, packages::VALGRIND).provide(shell)?;
+    }
     let folder = shell.target().join("bench");
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
     let tables = folder.join("table.md");

@@ -3,9 +3,11 @@
 #[path = "bin/lock-bench-calls/protocol.rs"]
 mod protocol;
 
+use std::ffi::OsString;
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, ensure};
@@ -17,6 +19,8 @@ use crate::worker::Worker;
 pub(crate) use self::protocol::{Call, Hold, JobPlan, JobWork, Measurement, Mode, Patience, Plan};
 
 pub(crate) const BASELINE: &str = "baseline";
+pub(crate) const BY_HAND: &str = "hand-written";
+pub(crate) const RSLOCK: &str = "rslock";
 
 impl Measurement {
     /// Returns the completed calls per second.
@@ -42,12 +46,14 @@ impl Measurement {
     }
 }
 
-/// Returns the program for a variant: that of the baseline, or else that of the working tree.
-pub(crate) fn program(bench: &Bench, variant: &str) -> Result<PathBuf> {
-    match bench.baseline_root().filter(|_| variant == BASELINE) {
-        Some(root) => baseline(bench, root),
-        None => Ok(std::env::current_exe()?.with_file_name("lock-bench-calls")),
-    }
+/// Returns the command line for a variant: a peer, the baseline, or else the working tree.
+pub(crate) fn program(bench: &Bench, variant: &str) -> Result<Vec<OsString>> {
+    let beside = |name| anyhow::Ok(std::env::current_exe()?.with_file_name(name).into());
+    Ok(match (variant, bench.baseline_root()) {
+        (BY_HAND | RSLOCK, _) => vec![beside("lock-bench-peers")?, variant.into()],
+        (BASELINE, Some(root)) => vec![baseline(bench, root)?.into()],
+        _ => vec![beside("lock-bench-calls")?],
+    })
 }
 
 /// Builds the program against the library of the workspace at `root`, unless it is up to date.
@@ -104,12 +110,39 @@ pub(crate) fn new_namespace() -> String {
 }
 
 /// Runs each plan in a process, all at once, and combines their measurements.
-pub(crate) fn measure(program: &Path, plans: &[Plan]) -> Result<Measurement> {
+pub(crate) fn measure(program: &[OsString], plans: &[Plan]) -> Result<Measurement> {
+    finish(warm_up(program, plans)?)
+}
+
+/// The first half of [`measure`].
+pub(crate) fn warm_up(program: &[OsString], plans: &[Plan]) -> Result<Vec<Worker>> {
     let start = |plan| Worker::start(program, plan);
     let mut workers = plans.iter().map(start).collect::<Result<Vec<_>>>()?;
     workers.iter_mut().try_for_each(Worker::ready)?;
+    Ok(workers)
+}
+
+/// The second half of [`measure`].
+pub(crate) fn finish(mut workers: Vec<Worker>) -> Result<Measurement> {
     workers.iter_mut().try_for_each(Worker::go)?;
     let mut outcomes = workers.into_iter().map(Worker::outcome::<Measurement>);
     let first = outcomes.next().context("a process")??;
     outcomes.try_fold(first, |sum, other| Ok(sum.merge(other?)))
+}
+
+/// Returns the instructions for each call, as valgrind counts them. They include a share of the
+/// start and the warm-up, so the plan should take a few seconds.
+pub(crate) fn instructions(program: &[OsString], plan: &Plan) -> Result<f64> {
+    let mut valgrind = Command::new("valgrind");
+    valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null", "--fair-sched=yes"]);
+    valgrind.args(program).stdin(Stdio::piped());
+    let mut child = valgrind.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut input = child.stdin.take().context("a pipe")?;
+    writeln!(input, "{}\ngo", serde_json::to_string(plan)?)?;
+    let output = child.wait_with_output()?;
+    let (printed, log) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+    ensure!(output.status.success(), "{log}");
+    let measurement: Measurement = serde_json::from_str(printed.lines().last().unwrap_or_default())?;
+    let total = log.lines().find_map(|line| line.split_once("Collected : "));
+    Ok(total.context("valgrind's total")?.1.parse::<f64>()? / float(measurement.completed))
 }

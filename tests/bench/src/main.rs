@@ -3,7 +3,6 @@
 mod bench;
 mod calls;
 mod flags;
-mod peers;
 mod report;
 mod scenarios;
 mod server;

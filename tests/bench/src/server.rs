@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
 use lock_tests::{Proxy, RedisServer};
 
 pub(crate) struct Server {
@@ -14,6 +15,14 @@ impl Server {
         let redis = RedisServer::start();
         let proxy = rtt.map(|rtt| Proxy::with_rtt(redis.port(), rtt));
         Server { redis, proxy }
+    }
+
+    /// Returns the CPU time that the server has used so far.
+    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
+        let info = self.redis.cli(&["INFO", "cpu"]);
+        let fields = info.lines().filter_map(|line| line.trim().split_once(':'));
+        let times = fields.filter(|(name, _)| ["used_cpu_sys", "used_cpu_user"].contains(name));
+        times.map(|(_, seconds)| Ok(seconds.parse::<f64>()?)).sum()
     }
 
     pub(crate) fn url(&self) -> String {

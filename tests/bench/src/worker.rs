@@ -1,7 +1,7 @@
 //! The driver's handle for a worker process.
 
+use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
 use std::process::{ChildStdin, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Instant;
@@ -23,9 +23,12 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Starts `program` and sends it its input as a line of JSON. It must end within [`LIMIT`].
-    pub(crate) fn start(program: &Path, workload: &impl Serialize) -> Result<Worker> {
-        let mut command = command(program);
+    /// Starts `program`, a path and its arguments, and sends it its input as a line of JSON.
+    /// It must end within [`LIMIT`].
+    pub(crate) fn start(program: &[OsString], workload: &impl Serialize) -> Result<Worker> {
+        let (path, arguments) = program.split_first().context("a program")?;
+        let mut command = command(path);
+        command.args(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Owned::spawn(command);
         let mut input = process.child().stdin.take().context("a pipe")?;

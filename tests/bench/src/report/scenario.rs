@@ -13,7 +13,7 @@ pub(crate) struct Scenario {
     pub(crate) description: String,
     /// The variant that the others are compared with.
     pub(crate) base: Option<String>,
-    /// The name and the unit of each column. The ratio compares the first column.
+    /// The name and the unit of each column.
     pub(crate) figures: Vec<(&'static str, &'static str)>,
     pub(crate) variants: Vec<Variant>,
     pub(crate) notes: Vec<String>,

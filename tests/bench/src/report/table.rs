@@ -2,24 +2,33 @@
 
 use crate::report::{Scenario, Variant, statistics};
 
-/// Each variant gets a line with its medians, and with its ratio to the base.
+/// Each variant gets a line with its medians, and with their ratios to the base.
 pub(crate) fn table(scenario: &Scenario) -> String {
-    let ratio = scenario.base.as_ref().zip(scenario.figures.first());
+    let compared = scenario
+        .base
+        .iter()
+        .flat_map(|base| scenario.figures.iter().map(move |figure| (base, figure)));
     let mut head = vec!["variant".to_owned()];
     head.extend(scenario.figures.iter().map(|(name, unit)| match *unit {
         "" => (*name).to_owned(),
         unit => format!("{name} ({unit})"),
     }));
-    head.extend(ratio.map(|(base, (figure, _))| format!("× {base} ({figure})")));
+    head.extend(
+        compared
+            .clone()
+            .map(|(base, (figure, _))| format!("× {base} ({figure})")),
+    );
     let cells = |variant: &Variant| {
         let medians = scenario
             .figures
             .iter()
             .map(|(name, _)| statistics::median(&variant.values(name)));
-        let ratio = ratio.map(|(base, (figure, _))| scenario.ratio(variant, base, figure));
+        let ratios = compared
+            .clone()
+            .map(|(base, (figure, _))| scenario.ratio(variant, base, figure));
         [variant.name.clone()]
             .into_iter()
-            .chain(medians.chain(ratio).map(number))
+            .chain(medians.chain(ratios).map(number))
             .collect()
     };
     let rule = vec!["--:".to_owned(); head.len()];

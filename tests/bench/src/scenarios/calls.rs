@@ -8,8 +8,7 @@ use lock_test_postgres::PostgresServer;
 use lock_tests::Proxy;
 
 use crate::bench::{Bench, Measured};
-use crate::calls::{self, BASELINE, Call, Measurement, Plan};
-use crate::peers::{self, BY_HAND, RSLOCK};
+use crate::calls::{self, BASELINE, BY_HAND, Call, Measurement, Plan, RSLOCK};
 use crate::report::{Failures, Scenario};
 use crate::server::Server;
 
@@ -28,7 +27,7 @@ const CASES: [Case; 13] = [
     ("queue", Call::Direct, 1, 1, 20),
     ("fail", Call::OwnKey, 1, 1, 20),
     ("skip", Call::Skip, 1, 1, 20),
-    ("load-own-keys", Call::OwnKey, 1, 64, 0),
+    ("load-own-keys", Call::Retry, 1, 64, 0),
     ("load-two-keys", Call::TwoKeys, 1, 64, 0),
     ("load-one-key", Call::OneKey, 1, 64, 40),
     ("load-processes", Call::OneKey, 4, 16, 40),
@@ -48,10 +47,6 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
         };
         compare(bench, case, scenario, peers, |variant| {
             let server = Server::start(rtt(bench, case));
-            if [BY_HAND, RSLOCK].contains(&variant) {
-                let seconds = peers::time(variant, server.url())?.as_secs_f64();
-                return Ok(Measured::of(&[("time", seconds * 1e3), ("calls", 1.0 / seconds)]));
-            }
             Ok(figures(&measure(bench, variant, case, server.url())?))
         })?;
     }

@@ -4,6 +4,7 @@ mod busy;
 mod calls;
 mod jobs;
 mod memory;
+mod nearby;
 mod payment;
 
 use anyhow::Result;
@@ -13,6 +14,7 @@ use crate::bench::Bench;
 
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
     calls::redis(bench)?;
+    nearby::run(bench)?;
     busy::redis(bench)?;
     jobs::redis(bench)?;
     memory::run(bench)

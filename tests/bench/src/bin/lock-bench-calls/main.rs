@@ -2,6 +2,7 @@
 //! should use little of the API.
 
 mod busy;
+mod closed_loop;
 mod jobs;
 mod protocol;
 
@@ -13,6 +14,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use self::closed_loop::{WARM_UP, read_line, summarize, wait_for_driver};
 use self::protocol::{Call, JobPlan, Measurement, Mode, Plan};
 
 const JOB_KEYS: u64 = 300;
@@ -33,13 +35,18 @@ async fn skip(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
+#[distributed_lock(key = "own:<id>", ttl = "10s", on_conflict = "retry")]
+async fn retry(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
 #[distributed_lock(key = "one", ttl = "10s", on_conflict = "retry", wait = "10s")]
 async fn one_key() -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = "permits", ttl = "10s", permits = 30, on_conflict = "retry", wait = "1s")]
-async fn permits() -> Result<(), LockError> {
+#[distributed_lock(key = "permits:<id>", ttl = "10s", permits = 30, on_conflict = "retry", wait = "1s")]
+async fn permits(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
@@ -91,9 +98,8 @@ async fn run() -> Result<()> {
     locks.install()?;
     match plan.call {
         Call::Job => enqueue(&locks).await?,
-        // Opens the connections and loads the scripts.
-        Call::Overload(_) => drop(closed_loop(Call::Busy(Mode::Exclusive), 4, Duration::from_millis(200)).await),
-        call => drop(closed_loop(call, 4, Duration::from_millis(200)).await),
+        Call::Overload(_) => drop(repeat(Call::Busy(Mode::Exclusive), 4, WARM_UP).await),
+        call => drop(repeat(call, 4, WARM_UP).await),
     }
     wait_for_driver()?;
 
@@ -101,73 +107,32 @@ async fn run() -> Result<()> {
     let mut measurement = match plan.call {
         Call::Overload(patience) => busy::overload(patience, plan.tasks, plan.time).await?,
         Call::Job => work(&locks, plan.tasks, plan.time).await?,
-        call => closed_loop(call, plan.tasks, plan.time).await,
+        call => repeat(call, plan.tasks, plan.time).await,
     };
     measurement.holds = busy::take_holds();
     println!("{}", serde_json::to_string(&measurement)?);
     Ok(())
 }
 
-fn wait_for_driver() -> Result<()> {
-    println!("\"ready\"");
-    read_line().map(drop)
-}
-
-fn read_line() -> Result<String> {
-    Ok(std::io::stdin().lines().next().context("the driver has gone")??)
-}
-
-async fn timed(call: Call, id: u64) -> Result<Duration, LockError> {
-    let start = Instant::now();
+async fn make_call(call: Call, id: u64) -> Result<(), LockError> {
     match call {
-        Call::OwnKey => own_key(id).await?,
-        Call::OneKey => one_key().await?,
-        Call::Permits => permits().await?,
-        Call::Shared => shared(id).await?,
-        Call::Skip => skip(id).await?,
-        Call::TwoKeys => two_keys(id).await?,
-        Call::CommonKey => common_key(id).await?,
-        Call::Once => drop(once(NEXT_ID.fetch_add(1, Ordering::Relaxed)).await?),
-        Call::Direct | Call::Job => job(id).await?,
-        Call::Busy(mode) => busy::call(mode).await?,
-        Call::Overload(patience) => busy::call_with(patience).await?,
+        Call::OwnKey => own_key(id).await,
+        Call::Retry => retry(id).await,
+        Call::OneKey => one_key().await,
+        Call::Permits => permits(id).await,
+        Call::Shared => shared(id).await,
+        Call::Skip => skip(id).await,
+        Call::TwoKeys => two_keys(id).await,
+        Call::CommonKey => common_key(id).await,
+        Call::Once => once(NEXT_ID.fetch_add(1, Ordering::Relaxed)).await.map(drop),
+        Call::Direct | Call::Job => job(id).await,
+        Call::Busy(mode) => busy::call(mode).await,
+        Call::Overload(patience) => busy::call_with(patience).await,
     }
-    Ok(start.elapsed())
 }
 
-async fn closed_loop(call: Call, tasks: u32, time: Duration) -> Measurement {
-    let start = Instant::now();
-    let task = |id: u32| async move {
-        let mut results = Vec::new();
-        while start.elapsed() < time {
-            results.push(timed(call, id.into()).await);
-        }
-        results
-    };
-    let results = (0..tasks).map(task).collect::<JoinSet<_>>().join_all().await;
-    summarize(start.elapsed(), results.into_iter().flatten())
-}
-
-fn summarize(elapsed: Duration, results: impl Iterator<Item = Result<Duration, LockError>>) -> Measurement {
-    let (mut times, mut failed, mut error) = (Vec::new(), 0, None);
-    for result in results {
-        match result {
-            Ok(time) => times.push(time),
-            Err(cause) => {
-                failed += 1;
-                error.get_or_insert_with(|| cause.to_string());
-            }
-        }
-    }
-    times.sort_unstable();
-    Measurement {
-        completed: times.len() as u64,
-        elapsed,
-        p99: times.get(times.len() * 99 / 100).copied(),
-        failed,
-        error,
-        holds: Vec::new(),
-    }
+async fn repeat(call: Call, tasks: u32, time: Duration) -> Measurement {
+    closed_loop::run(tasks, time, move |id| make_call(call, id)).await
 }
 
 /// Fills the job queue. Each key is held meanwhile, because a call is queued only if its key is busy.
@@ -200,6 +165,6 @@ async fn work(locks: &LockManager, concurrency: u32, time: Duration) -> Result<M
     locks.worker().concurrency(concurrency as usize).run_until(stop).await?;
     Ok(Measurement {
         completed,
-        ..summarize(elapsed, std::iter::empty())
+        ..summarize::<LockError>(elapsed, std::iter::empty())
     })
 }

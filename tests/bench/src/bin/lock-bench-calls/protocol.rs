@@ -22,9 +22,11 @@ pub(crate) struct Plan {
 pub(crate) enum Call {
     /// Each caller has its own key.
     OwnKey,
+    /// As `OwnKey`, with `on_conflict = "retry"`.
+    Retry,
     /// All callers want one key.
     OneKey,
-    /// All callers want one of 30 permits.
+    /// Each caller takes one of the 30 permits of its own key.
     Permits,
     /// Each caller takes a shared lock on its own key.
     Shared,

@@ -1,0 +1,69 @@
+//! The locks on Redis that uncontended calls are compared with. This program speaks the protocol of
+//! `lock-bench-calls`, and its argument names the lock.
+
+#[path = "lock-bench-calls/closed_loop.rs"]
+mod closed_loop;
+#[path = "lock-bench-calls/protocol.rs"]
+#[allow(dead_code, reason = "only `Plan` and `Measurement` are needed")]
+mod protocol;
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use redis::Script;
+use redis::aio::MultiplexedConnection;
+use uuid::Uuid;
+
+use self::closed_loop::{WARM_UP, read_line, wait_for_driver};
+use self::protocol::Plan;
+
+const TTL: Duration = Duration::from_secs(10);
+static RELEASE: LazyLock<Script> = LazyLock::new(|| {
+    Script::new("if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0")
+});
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    // Spawn a task, because on the main thread every reply would cost an extra thread wake-up.
+    tokio::spawn(run()).await?
+}
+
+async fn run() -> Result<()> {
+    let plan: Plan = serde_json::from_str(&read_line()?)?;
+    if std::env::args().any(|argument| argument == "rslock") {
+        let manager = &*Box::leak(Box::new(rslock::LockManager::new(vec![plan.url.clone()])));
+        return measure(&plan, move |id| with_rslock(manager, id)).await;
+    }
+    let connection = redis::Client::open(&*plan.url)?
+        .get_multiplexed_async_connection()
+        .await?;
+    measure(&plan, move |id| by_hand(connection.clone(), id)).await
+}
+
+async fn measure<F>(plan: &Plan, call: impl Fn(u64) -> F + Clone + Send + 'static) -> Result<()>
+where
+    F: Future<Output = Result<()>> + Send,
+{
+    closed_loop::run(4, WARM_UP, call.clone()).await;
+    wait_for_driver()?;
+    let measurement = closed_loop::run(plan.tasks, plan.time, call).await;
+    println!("{}", serde_json::to_string(&measurement)?);
+    Ok(())
+}
+
+async fn with_rslock(manager: &rslock::LockManager, id: u64) -> Result<()> {
+    let lock = manager.lock(format!("own:{id}").as_str(), TTL).await?;
+    manager.unlock(&lock).await;
+    Ok(())
+}
+
+async fn by_hand(mut connection: MultiplexedConnection, id: u64) -> Result<()> {
+    let (key, token) = (format!("own:{id}"), Uuid::new_v4().to_string());
+    let mut set = redis::cmd("SET");
+    set.arg((&key, &token, "NX", "PX", TTL.as_millis() as u64));
+    let is_acquired: bool = set.query_async(&mut connection).await?;
+    let is_released: bool = RELEASE.key(&key).arg(&token).invoke_async(&mut connection).await?;
+    ensure!(is_acquired && is_released, "another client has the lock");
+    Ok(())
+}
