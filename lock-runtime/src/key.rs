@@ -109,24 +109,25 @@ impl Key {
     }
 }
 
+/// A fast hash of a lock's name (FNV-1a). A collision must be harmless.
+pub(crate) fn hash(name: &str) -> u64 {
+    let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    name.bytes().fold(0xcbf2_9ce4_8422_2325, add)
+}
+
 /// The keys of one call. The call acquires all of them, or none.
 #[derive(Debug, Clone)]
-pub(crate) struct Keys {
-    first: Key,
-    /// All keys without duplicates, in the caller's order. `None` if there is only one. Not an
-    /// `Arc<[Key]>`, which would enlarge every lease.
-    all: Option<Arc<Vec<Key>>>,
-}
+pub(crate) struct Keys(Arc<[Key]>);
 
 impl Keys {
     pub(crate) fn first(&self) -> &Key {
-        &self.first
+        static EMPTY: Key = Key::empty();
+        self.0.first().unwrap_or(&EMPTY)
     }
 
+    /// Returns all keys without duplicates, in the caller's order.
     pub(crate) fn all(&self) -> &[Key] {
-        self.all
-            .as_deref()
-            .map_or(std::slice::from_ref(&self.first), Vec::as_slice)
+        &self.0
     }
 
     pub(crate) fn are_several(&self) -> bool {
@@ -138,18 +139,13 @@ impl Keys {
     }
 
     pub(crate) fn try_change<E>(&mut self, change: impl Fn(&mut Key) -> Result<(), E>) -> Result<(), E> {
-        if let Some(all) = &self.all {
-            let mut changed = all.to_vec();
-            changed.iter_mut().try_for_each(&change)?;
-            self.all = Some(changed.into());
-        }
-        change(&mut self.first)
+        Arc::make_mut(&mut self.0).iter_mut().try_for_each(change)
     }
 }
 
 impl From<Key> for Keys {
     fn from(key: Key) -> Self {
-        Self { first: key, all: None }
+        Self(Arc::new([key]))
     }
 }
 
@@ -157,11 +153,7 @@ impl From<Vec<Key>> for Keys {
     /// An empty list is kept, so that [`Keys::check`] can reject it.
     fn from(keys: Vec<Key>) -> Self {
         let mut seen = BTreeSet::new();
-        let all: Vec<Key> = keys.iter().filter(|key| seen.insert(*key)).cloned().collect();
-        Self {
-            first: all.first().cloned().unwrap_or_else(Key::empty),
-            all: (all.len() != 1).then(|| all.into()),
-        }
+        Self(keys.iter().filter(|key| seen.insert(*key)).cloned().collect())
     }
 }
 

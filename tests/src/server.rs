@@ -180,16 +180,6 @@ impl RedisServer {
         self.cli(&["INFO", "server"]).contains("redis_version:6.")
     }
 
-    /// Allows the conditional delete of newer servers, as the guide recommends. Older servers
-    /// reject the rule.
-    pub fn allow_conditional_delete(&self, user: &str) {
-        for command in ["+delifeq", "+delex"] {
-            if let Err(error) = self.try_cli(&["ACL", "SETUSER", user, command]) {
-                assert!(error.contains("Unknown command"), "{error}");
-            }
-        }
-    }
-
     /// The value of a string key.
     pub fn get(&self, key: &str) -> Option<String> {
         let value = self.cli(&["GET", key]);

@@ -194,14 +194,12 @@ impl<'a> AcquireCall<'a> {
 
     fn status(&self) -> Result<Status, LockError> {
         self.with(|queues| {
-            let last_reply = queues.queue_of(self.id).map(|queue| queue.last_reply.clone());
-            let is_first = queues.is_first(self.id);
-            let waiter = queues.waiters.get_mut(&self.id)?;
+            let (waiter, queue) = queues.get_mut(self.id)?;
             Some(Status {
                 handed_off: waiter.claim.take_hand_off(),
                 is_woken: waiter.is_woken,
-                polls: is_first || last_reply.is_none() || waiter.claim.stored().is_some(),
-                last_reply,
+                polls: queue.is_none_or(|queue| queue.first() == Some(self.id)) || waiter.claim.stored().is_some(),
+                last_reply: queue.map(|queue| queue.last_reply.clone()),
             })
         })
     }
@@ -297,7 +295,7 @@ impl<'a> AcquireCall<'a> {
     /// Sends one acquire request.
     pub(super) async fn request(&mut self) -> Result<Reply, LockError> {
         let (acquirer, sent) = (self.acquirer, self.now());
-        self.own_releases.begin_request();
+        self.own_releases.begin_request(&acquirer.active_leases);
         let outgoing = match self.start_request(sent)? {
             Start::HandedOff(grant) => return Ok(Reply::Granted(grant)),
             Start::Send(outgoing) => outgoing,
@@ -337,12 +335,12 @@ impl<'a> AcquireCall<'a> {
     /// lock is probably free.
     fn start_request(&self, now: BootInstant) -> Result<Start, LockError> {
         self.with(|queues| {
-            let is_first = queues.is_first(self.id);
-            let (is_contended, calls) = match queues.queue_of(self.id) {
+            let (waiter, queue) = queues.get_mut(self.id)?;
+            let is_first = queue.is_some_and(|queue| queue.first() == Some(self.id));
+            let (is_contended, calls) = match queue {
                 Some(queue) => (!matches!(queue.last_reply, LastReply::None), queue.calls.len() as u64),
                 None => (false, 0),
             };
-            let waiter = queues.waiters.get_mut(&self.id)?;
             if let Some(grant) = waiter.claim.take_hand_off() {
                 return Some(Start::HandedOff(grant));
             }
@@ -531,7 +529,11 @@ impl<'a> AcquireCall<'a> {
                 queues.move_with_followers(self.id, &QueueName::new(key, self.options));
             }
             queues.record(self.id, LastReply::Refused(holder.clone(), timing), 0);
-            Some(queues.is_first(self.id))
+            Some(
+                queues
+                    .queue_of(self.id)
+                    .is_some_and(|queue| queue.first() == Some(self.id)),
+            )
         })
     }
 

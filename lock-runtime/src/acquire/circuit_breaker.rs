@@ -113,7 +113,7 @@ impl CircuitBreaker {
     fn probe(self: &Arc<Self>, count: usize) {
         for _ in (0..count).filter(|_| !self.leases.context.is_closed_to(Caller::Outside)) {
             let breaker = Arc::clone(self);
-            drop(self.leases.start(async move {
+            drop(self.leases.start(true, async move {
                 let (context, request) = (&breaker.leases.context, AcquireRequest::new(PROBE_TTL));
                 let claim = context.probe_claim();
                 // If a shutdown drops the acquire, the backend releases whatever it locked.

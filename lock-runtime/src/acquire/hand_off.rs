@@ -10,6 +10,7 @@ use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, WaitQueues
 use crate::backend::{Claim, Successor};
 use crate::background::clock::BootInstant;
 use crate::fence::Fence;
+use crate::key::Keys;
 use crate::lease::active_leases::Waiters;
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::options::LockMode;
@@ -63,6 +64,11 @@ impl Waiters for WaitQueues {
         })
     }
 
+    fn wait_for(&self, keys: &Keys) -> bool {
+        let mut names = keys.all().iter().map(|key| QueueName::exclusive(key.name().into()));
+        names.any(|exclusive| self.with(|queues| queues.of_lock(&exclusive).next().is_some()))
+    }
+
     fn vacate(&self, lease: &LeaseInner) {
         let now = lease.clock.now();
         for key in lease.claim.keys.all() {
@@ -78,11 +84,7 @@ impl Waiters for WaitQueues {
             let is_waiting =
                 |queue: &&Queue| matches!(queue.last_reply, LastReply::Granted { .. } | LastReply::Refused(..));
             let mut woken = Vec::new();
-            let of_key = queues
-                .by_name
-                .range(&exclusive..)
-                .take_while(|(name, _)| name.lock == exclusive.lock);
-            for (QueueName { mode, .. }, queue) in of_key.filter(|(_, queue)| is_waiting(queue)) {
+            for (QueueName { mode, .. }, queue) in queues.of_lock(&exclusive).filter(|(_, queue)| is_waiting(queue)) {
                 let calls = queue.calls.values().copied();
                 let is_asleep = |id: &CallId| queues.waiters.get(id).is_some_and(|waiter| !waiter.is_woken);
                 match (released.value.mode, mode) {
@@ -105,6 +107,13 @@ impl Waiters for WaitQueues {
 }
 
 impl Queues {
+    /// Returns the queues of the lock whose exclusive queue has this name.
+    fn of_lock<'a>(&'a self, exclusive: &'a QueueName) -> impl Iterator<Item = (&'a QueueName, &'a Queue)> {
+        self.by_name
+            .range(exclusive..)
+            .take_while(|(name, _)| name.lock == exclusive.lock)
+    }
+
     /// Returns the first waiter of a queue.
     fn first(&mut self, name: &QueueName) -> Option<(CallId, &mut Waiter)> {
         let id = self.by_name.get(name)?.first()?;

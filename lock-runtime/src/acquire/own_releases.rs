@@ -3,20 +3,19 @@
 //! An acquire can overtake a release. Nobody runs a body under that lock any more, so a call that
 //! would give up asks again until the release has arrived.
 
-use tokio_util::sync::CancellationToken;
-
 use crate::backend::Refusal;
 use crate::background::clock::BootInstant;
 use crate::holder::token_of;
 use crate::key::Keys;
 use crate::lease::active_leases::ActiveLeases;
+use crate::lease::releases_in_flight::ReleaseId;
 
 /// The releases that one call may meet.
 #[derive(Default)]
 pub(super) struct OwnReleases {
     /// The releases of the call's keys that began before the call, and were still in flight at its
     /// last request. A refusal need not name them: it may name only the oldest of several holders.
-    in_flight: Vec<CancellationToken>,
+    in_flight: Vec<ReleaseId>,
     /// The owner token of the last claim that has refused the call after it was released, and since
     /// when. Such a claim is left by a cancelled or failed request, and the backend retries its
     /// release.
@@ -31,8 +30,8 @@ impl OwnReleases {
         }
     }
 
-    pub(super) fn begin_request(&mut self) {
-        self.in_flight.retain(|release| !release.is_cancelled());
+    pub(super) fn begin_request(&mut self, leases: &ActiveLeases) {
+        self.in_flight.retain(|release| leases.releases.contains(*release));
     }
 
     /// Returns true if the last abandoned claim appeared after `time`, so its release is not late

@@ -1,4 +1,4 @@
-//! Sends one acquire request. The request runs on the background thread, so a caller that is not
+//! Sends one acquire request. The request goes on in the background, so a caller that is not
 //! polled cannot block the connection or cause a timeout.
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Acquirer {
     /// Sends the request, and returns the reply with its arrival time. Returns `None` if the call
     /// has ended or the background thread has stopped.
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Option<(BackendResult<Acquired>, BootInstant)> {
-        let acquirer = Arc::clone(self);
+        let (acquirer, is_contended) = (Arc::clone(self), request.claim.is_contended);
         let task = async move {
             acquirer.record_sent(request.call);
             // If a shutdown drops the acquire, the backend releases whatever it locked.
@@ -40,7 +40,10 @@ impl Acquirer {
             acquirer.record_stored(request, &reply);
             Some((reply, acquirer.clock().now()))
         };
-        self.active_leases.start(task.with_current_subscriber()).join().await?
+        self.active_leases
+            .start(is_contended, task.with_current_subscriber())
+            .join()
+            .await?
     }
 
     async fn ask_backend(&self, request: &Request) -> BackendResult<Acquired> {

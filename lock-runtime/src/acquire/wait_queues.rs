@@ -18,7 +18,7 @@ use super::waiter_claim::WaiterClaim;
 use crate::backend::{Capabilities, OwnerToken};
 use crate::background::clock::{BootInstant, Clock};
 use crate::holder::StoredLock;
-use crate::key::Key;
+use crate::key::{Key, hash};
 use crate::options::{LockMode, ResolvedOptions};
 use crate::sync::Mutex;
 
@@ -30,6 +30,8 @@ type Place = (BootInstant, CallId);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueueName {
+    /// Comes first, because it is faster to compare than `lock`.
+    hash: u64,
     pub(super) lock: Arc<str>,
     pub(super) mode: LockMode,
     /// Calls with `once` have a separate queue, because only they can use a cached result.
@@ -39,15 +41,16 @@ pub(super) struct QueueName {
 impl QueueName {
     pub(super) fn new(key: &Key, options: &ResolvedOptions) -> Self {
         Self {
-            lock: key.name().into(),
             mode: options.mode,
             accepts_result: options.accepts_result,
+            ..Self::exclusive(key.name().into())
         }
     }
 
     /// Returns the name of the lock's exclusive queue, which sorts before the lock's other queues.
     pub(super) fn exclusive(lock: Arc<str>) -> Self {
         Self {
+            hash: hash(&lock),
             lock,
             mode: LockMode::Exclusive,
             accepts_result: false,
@@ -184,7 +187,9 @@ impl Queues {
         // Only a plain exclusive call creates a queue at once. Other calls may succeed
         // concurrently, so they join an existing queue, but create one only after a refusal.
         let creates_queue = claim.is_plain() && !options.accepts_result;
-        let longest = lengths.max().filter(|(len, _)| *len > 0 || creates_queue);
+        let longest = lengths
+            .max_by(|one, other| (one.0, &one.1.lock).cmp(&(other.0, &other.1.lock)))
+            .filter(|(len, _)| *len > 0 || creates_queue);
         self.last_id += 1;
         self.waiters.insert(self.last_id, waiter);
         self.move_to(self.last_id, longest.map(|(_, name)| name));
@@ -305,8 +310,10 @@ impl Queues {
         self.waiters.get(&id).is_some_and(|waiter| waiter.options.is_patient())
     }
 
-    pub(super) fn is_first(&mut self, id: CallId) -> bool {
-        self.queue_of(id).is_some_and(|queue| queue.first() == Some(id))
+    pub(super) fn get_mut(&mut self, id: CallId) -> Option<(&mut Waiter, Option<&Queue>)> {
+        let waiter = self.waiters.get_mut(&id)?;
+        let queue = waiter.queue_name().and_then(|name| self.by_name.get(name));
+        Some((waiter, queue))
     }
 
     /// Records a reply in the queue of the call `id`, and wakes the first `room` other waiters.

@@ -31,8 +31,7 @@ enum RequestState {
     None,
     /// The request waits for the background thread.
     Spawned,
-    /// The background thread has started the request. After the reply, the claim is stored or
-    /// replaced.
+    /// The request has begun. After the reply, the claim is stored or replaced.
     Sent,
 }
 
@@ -69,12 +68,12 @@ impl WaiterClaim {
         self.claim.clone()
     }
 
-    /// Called on the background thread, when it starts the request.
+    /// Called when the request begins.
     pub(super) fn record_sent(&mut self) {
         self.request = RequestState::Sent;
     }
 
-    /// Called on the background thread, when the reply says that the claim is stored.
+    /// Called when the reply says that the claim is stored.
     pub(super) fn record_stored(&mut self) {
         self.is_stored = true;
     }

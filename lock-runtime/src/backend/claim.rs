@@ -2,6 +2,7 @@
 //! server.
 
 use std::borrow::Cow;
+use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -115,34 +116,17 @@ impl OwnerToken {
     /// The stored string: token, space, owner label, tab, function, tab, time. A non-exclusive lock
     /// adds a tab and either `shared` or the number of semaphore permits.
     pub(crate) fn text(&self) -> String {
-        self.with_parts(|parts| parts.concat())
-    }
-
-    pub(crate) fn with_parts<T>(&self, take: impl FnOnce([&str; 9]) -> T) -> T {
-        let mut token = Uuid::encode_buffer();
-        let token: &str = self.token.hyphenated().encode_lower(&mut token);
-        let since = self.since.to_string();
-        let permits;
-        let mode = match self.mode {
-            LockMode::Exclusive => "",
-            LockMode::Shared => "\tshared",
-            LockMode::Permits(count) => {
-                permits = format!("\t{count}");
-                &permits
-            }
-        };
+        let mut text = String::with_capacity(64 + self.owner.len() + self.function.len());
+        text.push_str(self.token.hyphenated().encode_lower(&mut Uuid::encode_buffer()));
         let long_hold = self.long_hold.as_deref().map_or("", String::as_str);
-        take([
-            token,
-            " ",
-            &self.owner,
-            "\t",
-            self.function,
-            long_hold,
-            "\t",
-            &since,
-            mode,
-        ])
+        text.extend([" ", &self.owner, "\t", self.function, long_hold]);
+        // Writing to a `String` cannot fail.
+        let _ = match self.mode {
+            LockMode::Exclusive => write!(text, "\t{}", self.since),
+            LockMode::Shared => write!(text, "\t{}\tshared", self.since),
+            LockMode::Permits(count) => write!(text, "\t{}\t{count}", self.since),
+        };
+        text
     }
 }
 

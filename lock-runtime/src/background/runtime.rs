@@ -11,7 +11,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::task::{JoinHandle, unconstrained};
+use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::background::clock::{BootInstant, Clock};
@@ -249,24 +249,6 @@ impl RuntimeRef {
     /// Returns the runtime, unless it has ended or not started yet.
     pub(crate) fn get(&self) -> Option<Arc<BackgroundRuntime>> {
         self.0.get()?.upgrade()
-    }
-}
-
-/// A task that runs to completion even if nobody awaits it.
-pub(crate) enum Task<T> {
-    Done(T),
-    Running(JoinHandle<T>),
-}
-
-impl<T> Task<T> {
-    /// Returns the output, or `None` if the task has panicked or its runtime has shut down.
-    pub(crate) async fn join(self) -> Option<T> {
-        match self {
-            Self::Done(output) => Some(output),
-            // Opt out of tokio's cooperative budget. Under a `block_on` inside a tokio task, the
-            // budget is never refilled, so this could hang.
-            Self::Running(task) => unconstrained(task).await.ok(),
-        }
     }
 }
 

@@ -26,6 +26,8 @@ struct TimerState<T> {
     entries: Slab<Entry<T>>,
     /// The scheduled entries, ordered by due time.
     times: BTreeSet<(BootInstant, TimerKey)>,
+    /// New entries. They join `times` only when the driver looks, and most are removed by then.
+    unsorted: Vec<TimerKey>,
     last_id: u64,
     /// When the driver task wakes next. Not updated when an entry is removed, to avoid extra
     /// wake-ups.
@@ -55,6 +57,7 @@ impl<T> Default for Timer<T> {
             state: Mutex::new(TimerState {
                 entries: Slab::new(),
                 times: BTreeSet::new(),
+                unsorted: Vec::new(),
                 last_id: 0,
                 next_wake: BootInstant::NEVER,
                 has_driver: false,
@@ -77,12 +80,11 @@ impl<T: Clone> Timer<T> {
             index: state.entries.vacant_key(),
         };
         let value = make(key);
-        state.entries.insert(Entry {
-            id: key.id,
-            at: BootInstant::NEVER,
-            value,
-        });
-        state.move_to(key, at);
+        state.entries.insert(Entry { id: key.id, at, value });
+        state.unsorted.push(key);
+        if state.unsorted.len() == KEPT_CAPACITY {
+            state.sort();
+        }
         self.wake_if_earlier(&mut state, at);
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
@@ -137,6 +139,7 @@ impl<T: Clone> Timer<T> {
     /// are not returned again until [`update`](Self::update) gives them a new due time.
     pub(crate) fn take_due(&self, now: BootInstant) -> Vec<T> {
         let mut state = self.state.lock();
+        state.sort();
         let mut due = Vec::new();
         while let Some(&(at, key)) = state.times.first()
             && at <= now
@@ -154,6 +157,7 @@ impl<T: Clone> Timer<T> {
     /// first entry, unless an earlier wake-up is already planned and still lies in the future.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state.lock();
+        state.sort();
         let first = state.times.first().map_or(BootInstant::NEVER, |(at, _)| *at);
         state.next_wake = if state.next_wake > now {
             first.min(state.next_wake)
@@ -187,6 +191,14 @@ impl<T: Clone> Timer<T> {
 }
 
 impl<T> TimerState<T> {
+    fn sort(&mut self) {
+        while let Some(key) = self.unsorted.pop() {
+            if let Some(at) = self.entry(key).map(|entry| entry.at) {
+                self.move_to(key, at);
+            }
+        }
+    }
+
     fn move_to(&mut self, key: TimerKey, at: BootInstant) -> Option<&mut Entry<T>> {
         let entry = self.entry(key)?;
         let before = std::mem::replace(&mut entry.at, at);

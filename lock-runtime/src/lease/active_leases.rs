@@ -8,9 +8,11 @@ use uuid::Uuid;
 
 use crate::backend::{Claim, Successor};
 use crate::background::clock::BootInstant;
-use crate::background::runtime::{BackgroundRuntime, Task, boxed};
+use crate::background::runtime::{BackgroundRuntime, boxed};
+use crate::background::task::Task;
 use crate::context::ManagerContext;
 use crate::fence::Fence;
+use crate::key::Keys;
 use crate::lease::releases_in_flight::ReleasesInFlight;
 use crate::lease::renewal;
 use crate::lease::state::{HandOffBudget, LeaseInner};
@@ -32,6 +34,9 @@ pub(crate) struct ActiveLeases {
 pub(crate) trait Waiters: Send + Sync {
     /// Hands the lease off to the next waiter. Returns false if it must be released on the server.
     fn hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget) -> bool;
+
+    /// Returns true if a call is in a queue for one of `keys`.
+    fn wait_for(&self, keys: &Keys) -> bool;
 
     /// Leaves the place of a call that was dropped during its body to a new call.
     fn vacate(&self, lease: &LeaseInner);
@@ -66,16 +71,27 @@ impl ActiveLeases {
         }
     }
 
-    /// Spawns a request on the background thread, where no caller can delay it. A shutdown waits
-    /// for the request. A request to the in-memory backend runs inline if it is ready at once.
-    pub(crate) fn start<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Task<T> {
-        let mut request = boxed(self.context.tasks.track_future(request));
-        if self.context.capabilities.is_in_process
-            && let Some(output) = unconstrained(&mut request).now_or_never()
-        {
-            return Task::Done(output);
+    /// Starts a request, which no caller can delay from then on. A shutdown waits for it.
+    ///
+    /// The requests for a contended lock all begin on the background thread, which keeps them in
+    /// order: a release, then its successor's acquire, or that waiter's withdrawal.
+    pub(crate) fn start<T: Send + 'static>(
+        &self,
+        is_contended: bool,
+        request: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        let (runtime, mut request) = (
+            self.background.handle(),
+            boxed(self.context.tasks.track_future(request)),
+        );
+        if self.context.capabilities.is_in_process {
+            let output = unconstrained(&mut request).now_or_never();
+            output.map_or_else(|| Task::spawn(runtime, request), Task::Done)
+        } else if is_contended || self.background.is_stopped() {
+            Task::spawn(runtime, request)
+        } else {
+            Task::begin_here(runtime, request)
         }
-        Task::Running(self.background.handle().spawn(request))
     }
 
     /// Starts to renew the lease, and to watch its deadline.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::Notify;
 use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
@@ -10,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backend::{AfterRelease, BackendError, BackendResult, Claim, Release, Released, runtime_ended};
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
-use crate::background::runtime::Task;
+use crate::background::task::Task;
 use crate::background::thread_exit;
 use crate::context::warnings::Warning;
 use crate::error::LostReason;
@@ -142,7 +143,7 @@ fn start(
         &lease.claim.keys,
     );
     let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
-    let task = start_for(leases, keys, async move {
+    let task = start_for(leases, keys, false, async move {
         let _in_flight = in_flight;
         release(&owned.0, &owned.1, lost, &owned.2).await
     });
@@ -154,25 +155,23 @@ pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
     let (owned, keys) = (Arc::clone(leases), claim.keys.clone());
     // The backend retries a release that fails.
     let release = async move { drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl, &[]).await) };
-    drop(start_for(leases, &keys, release));
+    drop(start_for(leases, &keys, true, release));
 }
 
-/// Spawns `release`, and registers it so that later calls for `keys` can wait for it. This thread
+/// Starts `release`, and registers it so that later calls for `keys` can wait for it. This thread
 /// also waits for it at exit, because the background thread dies with the process.
 fn start_for<T: Send + 'static>(
     leases: &ActiveLeases,
     keys: &Keys,
+    is_waiter: bool,
     release: impl Future<Output = T> + Send + 'static,
 ) -> Task<T> {
     if leases.context.capabilities.is_in_process {
-        return leases.start(release);
+        return leases.start(false, release);
     }
     let guards = (leases.releases.begin(keys), thread_exit::begin_release());
-    leases.start(async move {
-        let output = release.await;
-        drop(guards);
-        output
-    })
+    let is_contended = is_waiter || leases.waiters.wait_for(keys);
+    leases.start(is_contended, release.inspect(move |_| drop(guards)))
 }
 
 /// Starts a release that also caches the body's result. Returns `None` if there is no result.
@@ -189,7 +188,7 @@ fn start_with_result(
     let held = lease.context.held_leases.token();
     let storing = Storing::begin(leases, lease);
     let (keys, owned, lease) = (&lease.claim.keys, Arc::clone(leases), Arc::clone(lease));
-    Some(start_for(leases, keys, async move {
+    Some(start_for(leases, keys, false, async move {
         // A release with a result names no successor, because most waiters only need the result. A
         // waiter without `once` gets its position from its own request.
         drop(owned.waiters.wake(&lease.claim, lease.clock.now()));
@@ -253,14 +252,19 @@ pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> O
         return None;
     }
     let (keys, lease, background) = (&lease.claim.keys, Arc::clone(lease), Arc::clone(&leases.background));
-    Some(PendingRelease::until_answered(start_for(leases, keys, async move {
-        let is_stored = store_result(&lease, &result, false, &background).await;
-        // The release must not store the result again, because it may have been deleted by then.
-        if let Some(pending) = lease.result.get().filter(|_| is_stored) {
-            *pending.record.lock() = None;
-        }
-        ReleaseOutcome::Released
-    })))
+    Some(PendingRelease::until_answered(start_for(
+        leases,
+        keys,
+        false,
+        async move {
+            let is_stored = store_result(&lease, &result, false, &background).await;
+            // The release must not store the result again: it may have been deleted by then.
+            if let Some(pending) = lease.result.get().filter(|_| is_stored) {
+                *pending.record.lock() = None;
+            }
+            ReleaseOutcome::Released
+        },
+    )))
 }
 
 #[cfg(not(feature = "once"))]

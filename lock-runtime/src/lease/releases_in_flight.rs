@@ -3,70 +3,61 @@
 //! An acquire can overtake a release, for example on another connection. It is then refused by a
 //! lock that this manager is already releasing, so it waits for that release and tries again.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tokio_util::sync::CancellationToken;
-
-use crate::key::Keys;
+use crate::key::{Keys, hash};
 use crate::sync::Mutex;
+
+/// The hash of a key, and the number of its release. A collision costs one more request.
+pub(crate) type ReleaseId = (u64, u64);
 
 #[derive(Default)]
 pub(crate) struct ReleasesInFlight(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Each token is cancelled when its release has ended.
-    by_name: BTreeMap<String, BTreeMap<u64, CancellationToken>>,
-    last_id: u64,
+    in_flight: BTreeSet<ReleaseId>,
+    last_number: u64,
 }
 
 /// The release counts as ended when this guard is dropped.
 pub(super) struct ReleaseInFlight {
     releases: Arc<ReleasesInFlight>,
     keys: Keys,
-    id: u64,
-    ended: CancellationToken,
+    number: u64,
+}
+
+fn hashes(keys: &Keys) -> impl Iterator<Item = u64> {
+    keys.all().iter().map(|key| hash(key.name()))
 }
 
 impl ReleasesInFlight {
     pub(super) fn begin(self: &Arc<Self>, keys: &Keys) -> ReleaseInFlight {
-        let (mut state, ended) = (self.0.lock(), CancellationToken::new());
-        state.last_id += 1;
-        let id = state.last_id;
-        for key in keys.all() {
-            let of_key = state.by_name.entry(key.name().to_owned()).or_default();
-            of_key.insert(id, ended.clone());
-        }
-        ReleaseInFlight {
-            releases: Arc::clone(self),
-            keys: keys.clone(),
-            id,
-            ended,
-        }
+        let mut state = self.0.lock();
+        state.last_number += 1;
+        let (releases, keys, number) = (Arc::clone(self), keys.clone(), state.last_number);
+        state.in_flight.extend(hashes(&keys).map(|hash| (hash, number)));
+        ReleaseInFlight { releases, keys, number }
     }
 
-    /// Returns a token for each release in flight for any of `keys`. A token is cancelled when its
-    /// release ends.
-    pub(crate) fn of(&self, keys: &Keys) -> Vec<CancellationToken> {
+    /// Returns the releases in flight for any of `keys`.
+    pub(crate) fn of(&self, keys: &Keys) -> Vec<ReleaseId> {
         let state = self.0.lock();
-        let of_keys = keys.all().iter().filter_map(|key| state.by_name.get(key.name()));
-        of_keys.flat_map(BTreeMap::values).cloned().collect()
+        let of_key = |hash| state.in_flight.range((hash, 0)..=(hash, u64::MAX));
+        hashes(keys).flat_map(of_key).copied().collect()
+    }
+
+    pub(crate) fn contains(&self, release: ReleaseId) -> bool {
+        self.0.lock().in_flight.contains(&release)
     }
 }
 
 impl Drop for ReleaseInFlight {
     fn drop(&mut self) {
         let mut state = self.releases.0.lock();
-        for key in self.keys.all() {
-            if let Some(of_key) = state.by_name.get_mut(key.name()) {
-                of_key.remove(&self.id);
-                if of_key.is_empty() {
-                    state.by_name.remove(key.name());
-                }
-            }
+        for hash in hashes(&self.keys) {
+            state.in_flight.remove(&(hash, self.number));
         }
-        drop(state);
-        self.ended.cancel();
     }
 }

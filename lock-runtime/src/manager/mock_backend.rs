@@ -213,6 +213,8 @@ pub(crate) fn claim(token: &str) -> Claim {
 }
 
 async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> BackendResult<T> {
+    // No server replies within the first poll.
+    tokio::task::yield_now().await;
     match scripted {
         Some((after, reply)) if after <= timeout => {
             sleep(after).await;

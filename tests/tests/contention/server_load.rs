@@ -66,7 +66,7 @@ async fn scripts_per_acquire_stay_bounded_under_contention() {
 }
 
 #[tokio::test]
-async fn uncontended_call_does_not_write_to_wait_queue() {
+async fn uncontended_call_does_not_use_wait_queue() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
     // Load the scripts and open the connections.
@@ -78,10 +78,8 @@ async fn uncontended_call_does_not_write_to_wait_queue() {
         locks.lock("job").ttl(LONG).run(async {}).await.unwrap();
     }
     let stats = server.cli(&["INFO", "commandstats"]);
-    // The release script only reads the wait queue.
-    assert!(stats.contains("cmdstat_zrange:"), "{stats}");
     assert!(
-        !stats.contains("cmdstat_zadd:") && !stats.contains("cmdstat_zrem:"),
+        stats.contains("cmdstat_del:") && !stats.contains("cmdstat_z"),
         "{stats}"
     );
 }

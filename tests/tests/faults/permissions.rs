@@ -35,7 +35,6 @@ async fn user(server: &RedisServer, commands: &[&str], others: &[&str]) -> LockM
 async fn minimal_user(server: &RedisServer) -> LockManager {
     let commands = [&COMMANDS[..], &WAKE_UPS[..], &WAIT_QUEUE[..]].concat();
     let manager = user(server, &commands, &[KEYS, CHANNELS]).await;
-    server.allow_conditional_delete("locker");
     // The only denied command is the optional INFO of `connect`.
     let denied = server.cli(&["ACL", "LOG"]);
     assert_eq!(denied.matches("\ninfo\n").count(), 1, "{denied}");
@@ -64,7 +63,6 @@ async fn documented_acl_equals_minimal_permissions() {
     server.cli(&["ACL", "SETUSER", "locker", "reset"]);
     let words = documented();
     server.cli(&words.iter().map(String::as_str).collect::<Vec<_>>());
-    server.allow_conditional_delete("locker");
     let documented = server.cli(&["ACL", "LIST"]);
     minimal_user(&server).await;
     let needed = server.cli(&["ACL", "LIST"]);
@@ -101,7 +99,6 @@ async fn user_limited_to_namespace_can_acquire_and_wait() {
         .chain(allowed)
         .collect();
     server.user("locker", "secret", &rules);
-    server.allow_conditional_delete("locker");
     let connect = async || {
         let builder = LockManager::builder().url(server.url_with("locker:secret@", ""));
         builder
@@ -141,9 +138,7 @@ async fn documented_acl_suffices_for_shared_permits_and_multi_key() {
         .collect();
     let commands = [&COMMANDS[..], &WAKE_UPS[..], &WAIT_QUEUE[..], &others[..]].concat();
     let one = user(&server, &commands, &[KEYS, CHANNELS]).await;
-    server.allow_conditional_delete("locker");
     let two = user(&server, &commands, &[KEYS, CHANNELS]).await;
-    server.allow_conditional_delete("locker");
     server.cli(&["ACL", "LOG", "RESET"]);
     let period = ms(100);
     for request in [

@@ -28,7 +28,6 @@ async fn least_privileged(server: &RedisServer) -> LockManager {
     let mut command = vec!["ACL", "SETUSER", "locker", "reset"];
     command.extend(rules);
     server.cli(&command);
-    server.allow_conditional_delete("locker");
     let locks = LockManager::connect(&server.url_with("locker:secret@", ""))
         .await
         .unwrap();

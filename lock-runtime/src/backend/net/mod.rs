@@ -11,4 +11,5 @@ pub(crate) mod stream;
 pub(crate) mod tls;
 pub(crate) mod url;
 #[cfg(any(feature = "redis", feature = "postgres"))]
+#[cfg(feature = "postgres")]
 pub(crate) mod writes;

@@ -1,5 +1,4 @@
-//! Detects when a request has been written to its socket. Neither `redis` nor `tokio-postgres`
-//! reports this.
+//! Detects when a request has been written to its socket. `tokio-postgres` does not report this.
 //!
 //! A connection's driver writes all queued requests whenever it is polled, unless the socket is
 //! full. So a request has been written after the first poll in which no write was blocked.

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::client::batch::{Operation, command};
+use super::client::batch::Operation;
 use super::client::connection::Connection;
 use super::client::script::{AcquireScript, ScriptCall};
 use super::client::topology::unsplit;
-use super::scripts::{ACQUIRE, ACQUIRE_FOR_JOB, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE, TokenArg};
+use super::scripts::{ACQUIRE, ACQUIRE_FOR_JOB, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE};
 use super::{RedisBackend, micros, millis, reply};
 use crate::backend::cleanup::{self, AcquireGuard};
 use crate::backend::redis::client::error::is_forbidden;
@@ -73,23 +73,17 @@ impl RedisBackend {
         let mut may_hold_lock = false;
         if may_set
             && let Some(connection) = self.connection(claim.name(), deadline).await?
-            && connection.has_native_commands()
+            && connection.has_set_nx_get()
         {
             let _permit = connection.admit(deadline).await?;
             *in_flight = InFlight::Request(connection.clone());
             let set = Operation::SetNx {
-                set: command((
-                    "SET",
-                    claim.name(),
-                    TokenArg(&claim.value),
-                    "NX",
-                    "GET",
-                    "PX",
-                    millis(request.ttl),
-                )),
-                stream: self.fence_stream(claim.name()),
+                key: claim.name(),
+                value: &claim.value.text(),
+                ttl_ms: millis(request.ttl),
+                stream: &self.fence_stream(claim.name()),
             };
-            let mut replies = connection.run(set, deadline).await?;
+            let mut replies = connection.run(set, None, deadline).await?;
             let has_time = request.max_wait > deadline.runtime().latency.at_least(SHORT_WAIT);
             match (replies.next(), replies.next(), replies.next()) {
                 (Some(Ok(Value::Nil)), Some(Ok(fence @ Value::Int(_))), _) => {
@@ -186,7 +180,7 @@ impl RedisBackend {
             .keys(3 * keys.len() + 1 + usize::from(result.is_some()))
             .args(keys.iter().map(|key| self.lock_keys(key.name())))
             .arg((names.fences(claim.name()), result))
-            .arg((TokenArg(&claim.value), millis(request.ttl), request.fences()))
+            .arg((claim.value.text(), millis(request.ttl), request.fences()))
             .arg((micros(request.waited), request.max_result_len.unwrap_or(0)));
         let Some(queue) = request.queue else {
             return script;
@@ -245,7 +239,7 @@ impl RedisBackend {
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
         let (name, stream, count) = (claim.name(), self.names().fences(claim.name()), request.fences());
-        let options = || (TokenArg(&claim.value), millis(request.ttl), count);
+        let options = || (claim.value.text(), millis(request.ttl), count);
         let script = ACQUIRE_WITHOUT_QUEUE.keys(2).arg((name, &stream)).arg(options());
         let reply = match self.run_acquire(claim, script, deadline, in_flight).await? {
             Some(reply) => reply,

@@ -224,11 +224,11 @@ impl RedisBackend {
             return Vec::new();
         };
         let request = |name: &String| self.inspect_script(name).arg(MAX_VALUE_BYTES).into_command();
-        let requests = Operation::Commands(names.iter().map(request).collect());
+        let requests: Vec<_> = names.iter().map(request).collect();
         let Ok(connection) = self.0.topology.connection(first, &deadline).await else {
             return Vec::new();
         };
-        match connection.run(requests, &deadline).await {
+        match connection.run(Operation::Commands(&requests), None, &deadline).await {
             Ok(replies) => replies.map(|reply| reply.map_err(BackendError::from)).collect(),
             Err(_) => Vec::new(),
         }

@@ -44,7 +44,7 @@ impl<'a> KeyNames<'a> {
     }
 
     pub(super) fn in_slot(self, slot: u16) -> String {
-        [self.namespace, RESERVED_PREFIX, "fences:{", &tag_of(slot), "}"].concat()
+        self.tagged("fences:{", slot, ["}", ""])
     }
 
     pub(super) fn waiters(self, lock: &str) -> String {
@@ -79,8 +79,15 @@ impl<'a> KeyNames<'a> {
 
     /// A helper key in the same slot as `lock`.
     fn beside_lock(self, kind: &str, lock: &str) -> String {
-        let (tag, key) = (tag_of(slot(lock)), self.without_namespace(lock));
-        [self.namespace, RESERVED_PREFIX, kind, &tag, "}:", key].concat()
+        self.tagged(kind, slot(lock), ["}:", self.without_namespace(lock)])
+    }
+
+    fn tagged(self, kind: &str, slot: u16, end: [&str; 2]) -> String {
+        let mut name = String::with_capacity(self.namespace.len() + 40 + end[1].len());
+        name.extend([self.namespace, RESERVED_PREFIX, kind]);
+        name.extend(tag_of(slot));
+        name.extend(end);
+        name
     }
 
     /// The channel that announces that `lock` may be free.

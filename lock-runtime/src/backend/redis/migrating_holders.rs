@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::key_names::KeyNames;
 use super::release::{Wake, release_script, remaining_ms};
-use super::scripts::{EXTEND_SHARED, SET_HOLDER_EXPIRY, TokenArg};
+use super::scripts::{EXTEND_SHARED, SET_HOLDER_EXPIRY};
 use super::{RedisBackend, millis, reply};
 use crate::backend::release_retries::LateRequest;
 use crate::backend::{AfterRelease, BackendError, BackendResult, BoxFuture, Claim, Released, Renewed};
@@ -54,7 +54,7 @@ impl RedisBackend {
 
     async fn set_holder_expiry(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> BackendResult<Holders> {
         let holders = KeyNames::new(claim.key().namespace()).holders(claim.name());
-        let script = SET_HOLDER_EXPIRY.keys(1).arg((holders, TokenArg(&claim.value), ms));
+        let script = SET_HOLDER_EXPIRY.keys(1).arg((holders, claim.value.text(), ms));
         let reply = self.0.topology.run(claim.name(), &script, deadline).await?;
         match reply.as_sequence() {
             Some([Value::Int(found), Value::Int(left)]) => Ok(Holders {

@@ -3,9 +3,9 @@
 //! A lock is a string key with a ttl. Its value holds the claim's owner token. Every request checks
 //! that token before it changes the lock, so requests are safe to retry.
 //!
-//! A free exclusive lock is acquired with a SET, and released with a conditional delete if the
-//! caller waits for the reply. `lua/acquire.lua` and `lua/release.lua` handle everything else. A
-//! waiter appends a mark to the lock's value, so the conditional delete fails and the script runs.
+//! A free exclusive lock is acquired with a SET, and deleted by a script call that concurrent
+//! releases share. `lua/acquire.lua` and `lua/lib/release.lua` handle everything else. A waiter
+//! appends a mark to the lock's value, so that the release passes the lock on instead.
 //!
 //! **Waiters** from all processes form a wait queue on the server, in arrival order. A release
 //! grants the lock to the first waiter, or reserves it, and sends a message. If a lock expires or

@@ -1,13 +1,16 @@
-//! Releases a lock, with a conditional delete if nobody is waiting and with a script otherwise.
+//! Releases a lock. Concurrent releases that probably meet no waiter share one script call.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{ToRedisArgs, Value};
+use tokio::sync::Notify;
 
+use super::client::batch::Operation;
 use super::client::connection::Connection;
 use super::client::script::ScriptCall;
 use super::key_names::KeyNames;
-use super::scripts::{RELEASE, RELEASE_WITHOUT_QUEUE, TokenArg};
+use super::scripts::{RELEASE, RELEASE_BATCH, RELEASE_WITHOUT_QUEUE};
 use super::{RedisBackend, micros, millis, reply, unless_forbidden};
 use crate::backend::cleanup::Server;
 use crate::backend::release_retries::ReleaseRetries;
@@ -35,30 +38,30 @@ impl Server for RedisBackend {
     async fn send_release(&self, claim: &Claim, release: Release, timeout: Duration) -> BackendResult<Released> {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
         let written = release.written.filter(|_| self.has_one_connection());
-        // Try a conditional delete first, which is cheaper than a script. The delete fails if the
-        // lock has a waiter, so use it only if the caller waits for the reply.
+        // The batch only deletes a lock without a waiter's mark. But a claim that has waited may
+        // have waiters behind it that have set none.
         if claim.value.mode == LockMode::Exclusive
             && release.after == AfterRelease::Nothing
             && !claim.is_contended
             && release.successor.is_none()
-            && written.is_none()
             && let Some(connection) = self.connection(name, &deadline).await?
-            && let delete = connection.delete_if_equal(name, claim.value.text())
-            && let Some(Ok(Value::Int(1))) = connection.run(delete, &deadline).await?.next()
+            && let Some(reply @ Value::Int(0..)) = self
+                .release_in_batch(&connection, claim, written.clone(), &deadline)
+                .await?
         {
-            return Ok(Released::Done);
+            return reply::released(&reply);
         }
-        let mut script = self.release_with_queue(name, TokenArg(&claim.value), release.after);
+        let value = claim.value.text();
+        let mut script = self.release_with_queue(name, &value, release.after);
         if let Some(successor) = release.successor {
             script = script
-                .arg(("successor", TokenArg(&successor.value), micros(successor.waited)))
+                .arg(("successor", successor.value.text(), micros(successor.waited)))
                 .arg((millis(POSITION_TTL), 0, 0, successor.calls, 0))
                 .arg(&self.0.subscriptions.granted_channel);
         }
         script.written = written;
         // Box the futures: they are large.
         if claim.value.mode == LockMode::Exclusive {
-            let value = claim.value.text();
             return Box::pin(self.release_exclusive(name, &script, value.as_bytes(), release.after, &deadline)).await;
         }
         match Box::pin(self.0.topology.run_unsplit(name, &script, &deadline)).await? {
@@ -69,7 +72,7 @@ impl Server for RedisBackend {
 
     fn cancel(&self, connection: Connection) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
-            let script = self.release_with_queue(claim.name(), TokenArg(&claim.value), AfterRelease::Nothing);
+            let script = self.release_with_queue(claim.name(), claim.value.text(), AfterRelease::Nothing);
             let (backend, connection) = (self.clone(), connection.clone());
             Box::pin(async move {
                 let deadline = backend.deadline(REPLY_TIMEOUT)?;
@@ -98,10 +101,33 @@ impl RedisBackend {
         reply::released(&topology.run(name, &script, deadline).await?)
     }
 
+    /// Returns `None` for an error reply.
+    async fn release_in_batch(
+        &self,
+        connection: &Connection,
+        claim: &Claim,
+        written: Option<Arc<Notify>>,
+        deadline: &Deadline,
+    ) -> BackendResult<Option<Value>> {
+        let ((name, waiters, holders), next_gap) = (self.lock_keys(claim.name()), self.next_gap(claim.name()));
+        let keys = [name, &waiters, &holders, next_gap.as_deref().unwrap_or_default()];
+        let operation = Operation::Merged {
+            script: &RELEASE_BATCH,
+            keys: &keys[..3 + usize::from(next_gap.is_some())],
+            last_key: &self.fence_stream(name),
+            argument: &claim.value.text(),
+        };
+        let mut replies = connection.run(operation, written, deadline).await?;
+        Ok(replies.next().and_then(Result::ok))
+    }
+
+    fn next_gap(&self, name: &str) -> Option<String> {
+        self.0.turns_for_pollers.then(|| self.names().next_gap(name))
+    }
+
     /// Builds a call of `release.lua`, to which the caller may append the argument `kind`.
     pub(super) fn release_with_queue(&self, name: &str, value: impl ToRedisArgs, after: AfterRelease) -> ScriptCall {
-        let next_gap = self.0.turns_for_pollers.then(|| self.names().next_gap(name));
-        self.release_with_key(name, next_gap, value, after)
+        self.release_with_key(name, self.next_gap(name), value, after)
     }
 
     pub(super) fn release_with_key(

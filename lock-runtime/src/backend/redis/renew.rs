@@ -8,7 +8,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use super::client::hash_slot::slot;
 use super::client::script::ScriptCall;
 use super::key_names::KeyNames;
-use super::scripts::{RENEW, RENEW_HOLDERS, TokenArg};
+use super::scripts::{RENEW, RENEW_HOLDERS};
 use super::{RedisBackend, millis, reply};
 use crate::backend::{BackendResult, Claim, Renewals, Renewed};
 use crate::background::join_all::join_all;
@@ -68,7 +68,7 @@ fn is_shared(claim: &Claim) -> bool {
 }
 
 fn renewal_script(claims: &[(&Claim, Duration)]) -> ScriptCall {
-    let values = claims.iter().map(|(claim, _)| TokenArg(&claim.value));
+    let values = claims.iter().map(|(claim, _)| claim.value.text());
     let ttls = claims.iter().map(|(_, ttl)| millis(*ttl));
     if claims.iter().any(|(claim, _)| is_shared(claim)) {
         let keys = claims.iter().map(|(claim, _)| {

@@ -5,7 +5,6 @@ use std::time::Duration;
 use redis::Value;
 
 use super::client::batch::command;
-use super::scripts::TokenArg;
 use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
     Acquired, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, Claim, Release, ResultBackend,
@@ -21,7 +20,7 @@ impl ResultBackend for RedisBackend {
             let deadline = self.deadline(timeout)?;
             if let Some(after) = request.release {
                 let script = self
-                    .release_with_key(name, Some(names.result(name)), TokenArg(&claim.value), after)
+                    .release_with_key(name, Some(names.result(name)), claim.value.text(), after)
                     .arg(("result", &result.record, millis(result.ttl)));
                 if let Some(reply) = unless_forbidden(topology.run_unsplit(name, &script, &deadline).await)? {
                     return Ok(reply == Value::Int(1));

@@ -1,25 +1,40 @@
 //! The Lua scripts for locks.
 
-use std::io::Write as _;
-
-use redis::{RedisWrite, ToRedisArgs};
-
 use super::client::script::LuaScript;
-use crate::backend::OwnerToken;
 
-/// Builds a script by concatenating files from `lua/`: first the libraries, then the main file.
+/// Builds a script by concatenating files from `lua/`: first the libraries, then the main file. A
+/// shortcut comes before the libraries that it does not need.
 macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(concat!($(include_str!(concat!("lua/", $file))),+))
     };
-    (with_wait_queues, $($entry:literal),+) => {
-        script!("lib/fences.lua", "lib/mark.lua", "lib/holders.lua", "lib/wait_queues.lua", $($entry),+)
+    ($($first:literal,)+ with_wait_queues, $($last:literal),+) => {
+        script!($($first,)+ "lib/mark.lua", "lib/holders.lua", "lib/wait_queues.lua", $($last),+)
     };
 }
 
-pub(super) static ACQUIRE: LuaScript = script!(with_wait_queues, "acquire.lua");
-pub(super) static ACQUIRE_FOR_JOB: LuaScript = script!(with_wait_queues, "lib/when_full.lua", "acquire.lua");
-pub(super) static RELEASE: LuaScript = script!(with_wait_queues, "release.lua");
+pub(super) static ACQUIRE: LuaScript = script!(
+    "lib/fences.lua",
+    "shortcuts/acquire_once.lua",
+    with_wait_queues,
+    "acquire.lua"
+);
+pub(super) static ACQUIRE_FOR_JOB: LuaScript =
+    script!("lib/fences.lua", with_wait_queues, "lib/when_full.lua", "acquire.lua");
+pub(super) static RELEASE: LuaScript = script!(
+    "shortcuts/release_once.lua",
+    "lib/fences.lua",
+    with_wait_queues,
+    "lib/release.lua",
+    "release.lua"
+);
+pub(super) static RELEASE_BATCH: LuaScript = script!(
+    "shortcuts/release_batch.lua",
+    "lib/fences.lua",
+    with_wait_queues,
+    "lib/release.lua",
+    "release_batch.lua"
+);
 // For users without permission for the wait queue, and for use during slot migration.
 pub(super) static ACQUIRE_WITHOUT_QUEUE: LuaScript =
     script!("lib/fences.lua", "lib/mark.lua", "acquire_without_queue.lua");
@@ -40,21 +55,6 @@ pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_
 // For Redlock.
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
 pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence_counter.lua");
-
-/// Writes a claim's lock value as one command argument, without building a `String`.
-pub(super) struct TokenArg<'a>(pub(super) &'a OwnerToken);
-
-impl ToRedisArgs for TokenArg<'_> {
-    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
-        let mut arg = out.writer_for_next_arg();
-        self.0.with_parts(|parts| {
-            for part in parts {
-                // Writes to a buffer, which cannot fail.
-                let _ = arg.write_all(part.as_bytes());
-            }
-        });
-    }
-}
 
 #[cfg(test)]
 mod tests {

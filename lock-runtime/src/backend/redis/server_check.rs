@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::OptionFuture;
-use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, Value, cmd};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
@@ -15,6 +14,7 @@ use super::client::connection::{CommandError, parse_error};
 use super::client::endpoint::{Endpoint, ServerLocator};
 use super::client::error::{is_forbidden, no_reply, redis_error};
 use super::client::hash_slot::SLOTS;
+use super::client::multiplexer::Multiplexer;
 use super::client::topology::Topology;
 use super::client::url;
 use super::key_names::KeyNames;
@@ -96,7 +96,7 @@ impl HealthChecked {
     }
 
     /// Checks that the server can store locks safely. Sends all requests concurrently.
-    async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
+    async fn check(&self, endpoint: &Endpoint, connection: &Multiplexer) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.namespace), endpoint.address());
         // Builds key names in the first and the last hash slot, for the test requests below. They
         // detect a cluster behind a `redis://` URL: a cluster node redirects at least one of the
@@ -165,11 +165,7 @@ impl ServerLocator for HealthChecked {
         self.locator.endpoint()
     }
 
-    fn check_server<'a>(
-        &'a self,
-        endpoint: &'a Endpoint,
-        connection: &'a mut MultiplexedConnection,
-    ) -> BackendFuture<'a, ()> {
+    fn check_server<'a>(&'a self, endpoint: &'a Endpoint, connection: &'a Multiplexer) -> BackendFuture<'a, ()> {
         Box::pin(async move {
             self.locator.check_server(endpoint, connection).await?;
             let checked = self.checked.get_or_try_init(|| self.check(endpoint, connection));
@@ -195,7 +191,7 @@ impl ServerLocator for HealthChecked {
 async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
-    connection: &MultiplexedConnection,
+    connection: &Multiplexer,
 ) -> BackendResult<()> {
     let id = Uuid::new_v4();
     let probes: Vec<String> = (0..PROBES).map(|number| names.probe(id, number)).collect();
@@ -207,8 +203,7 @@ async fn check_scripts_reach_all_keys(
     for probe in &probes {
         commands.cmd("DEL").arg(probe);
     }
-    let mut connection = connection.clone();
-    let replies = connection.send_packed_commands(&commands, 0, commands.len()).await;
+    let replies = connection.pipeline(&commands).await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
     // The script should have deleted all test keys. So if a later DEL returns 1, the script did not
     // reach that key's server. Ignore the script's own count of deleted keys, because an eviction
@@ -241,15 +236,15 @@ fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     }
 }
 
-async fn send(connection: &MultiplexedConnection, command: Cmd) -> Result<Value, CommandError> {
-    match connection.clone().send_packed_command(&command).await {
+async fn send(connection: &Multiplexer, command: Cmd) -> Result<Value, CommandError> {
+    match connection.command(&command).await {
         Ok(Value::ServerError(error)) => Err(parse_error(error.into()).0),
         Ok(reply) => Ok(reply),
         Err(error) => Err(parse_error(error).0),
     }
 }
 
-async fn send_with_timeout(connection: &MultiplexedConnection, command: Cmd) -> BackendResult<Value> {
+async fn send_with_timeout(connection: &Multiplexer, command: Cmd) -> BackendResult<Value> {
     match timeout(OPTIONAL_REPLY_TIMEOUT, send(connection, command)).await {
         Ok(result) => Ok(result?),
         Err(_) => Err(no_reply("waiting for a reply from", Applied::No)),
@@ -265,7 +260,7 @@ impl ServerInfo {
     }
 }
 
-async fn server_info(connection: &MultiplexedConnection) -> BackendResult<ServerInfo> {
+async fn server_info(connection: &Multiplexer) -> BackendResult<ServerInfo> {
     let reply = send_with_timeout(connection, cmd("INFO")).await?;
     text(&reply).map(ServerInfo).ok_or_else(|| unexpected(&reply))
 }
@@ -314,7 +309,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
 }
 
 /// A lower bound on the difference between the server's clock and ours.
-async fn clock_difference(connection: &MultiplexedConnection) -> BackendResult<Duration> {
+async fn clock_difference(connection: &Multiplexer) -> BackendResult<Duration> {
     let before = SystemTime::now();
     let reply = send_with_timeout(connection, cmd("TIME")).await?;
     let after = SystemTime::now();

@@ -1,7 +1,7 @@
 //! The plain commands that the library and its client library send.
 
 use super::Step::{Message, UntilGone};
-use super::{Case, Compare, Step, on, send, words, xadd};
+use super::{Case, Compare, on, send, words, xadd};
 
 pub(super) fn data() -> Vec<Case> {
     vec![
@@ -95,10 +95,6 @@ pub(super) fn collections() -> Vec<Case> {
 
 /// The commands of an acquire and a release without a script.
 pub(super) fn locks() -> Vec<Case> {
-    /// The conditional delete of Valkey from 9.0, and that of Redis from 8.4.
-    fn delete(key: &str, value: &str) -> [Step; 2] {
-        [words(&["DELIFEQ", key, value]), words(&["DELEX", key, "IFEQ", value])]
-    }
     vec![
         Case::new(
             "SET NX GET takes a free lock, and returns the value of a taken one",
@@ -178,23 +174,8 @@ pub(super) fn locks() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a conditional delete deletes only a key with this value",
-            [send("SET lock:a me PX 500000")]
-                .into_iter()
-                .chain(delete("lock:a", "you"))
-                .chain([send("GET lock:a")])
-                .chain(delete("lock:a", "me"))
-                .chain(delete("lock:a", "me"))
-                .chain([send("EXISTS lock:a"), send("ZADD lock:a 1 me")])
-                .chain(delete("lock:a", "me"))
-                .chain([
-                    send("ZRANGE lock:a 0 -1; DELIFEQ lock:a; DELIFEQ lock:a me you; DELEX lock:a IFEQ"),
-                    send("DELEX lock:a IFEQ me you; delex lock:b ifeq me"),
-                ]),
-        ),
-        Case::new(
             "the error for an unknown command quotes its beginning",
-            delete(&"a".repeat(100), &"b".repeat(100)),
+            [words(&["UNKNOWN", &"a".repeat(100), &"b".repeat(100)])],
         ),
         Case::new(
             "out of memory, SET NX GET fails even on a held lock, and deletes succeed",
@@ -206,11 +187,8 @@ pub(super) fn locks() -> Vec<Case> {
                 send("SET lock:c you NX GET SOON; SET lock:c"),
                 xadd("fences", "*"),
                 send("XADD fences; SET watched 1 PX 500000; EXISTS waiters watched"),
-            ]
-            .into_iter()
-            .chain(delete("lock:a", "you"))
-            .chain(delete("lock:a", "me"))
-            .chain([send("DEL lock:b; CONFIG SET maxmemory 0; EXISTS lock:b lock:c")]),
+                send("DEL lock:a lock:b; CONFIG SET maxmemory 0; EXISTS lock:b lock:c"),
+            ],
         ),
     ]
 }

@@ -228,13 +228,10 @@ impl Step {
 pub fn library_script(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../lock-runtime/src/backend/redis/lua");
     let read = |file: &str| std::fs::read_to_string(folder.join(file)).expect(file);
-    if name == "delete_if_equal" {
-        return read("../client/delete_if_equal.lua");
-    }
     // The statics are private. Their declarations say which files make up each script.
     let (module, start) = (read("../scripts.rs"), format!("static {}:", name.to_uppercase()));
     let between = |start: &str, end| module.split_once(start).and_then(|(_, rest)| rest.split(end).next());
-    let libraries = between("(with_wait_queues, $($entry:literal),+)", "$entry").expect("the rule of the macro");
+    let libraries = between("script!($($first,)+", "$last").expect("the rule of the macro");
     let declaration = between(&start, ";")
         .expect(&start)
         .replace("with_wait_queues", libraries);

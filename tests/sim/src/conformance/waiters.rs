@@ -26,6 +26,17 @@ fn release(claim: &str) -> Step {
     eval("release", &KEYS, &[claim, "0"])
 }
 
+/// Only the first lock has the wait queue of [`KEYS`].
+fn release_batch(locks: &[&str], values: &[&str]) -> Step {
+    let mut keys: Vec<_> = locks
+        .iter()
+        .flat_map(|lock| [lock, "no-waiters", "no-holders"])
+        .collect();
+    keys[1] = KEYS[1];
+    keys.push(FENCES);
+    eval("release_batch", &keys, values)
+}
+
 /// A lock value in this library's format.
 const OURS: &str = "0-0-0-0-1 m\tf\t5";
 
@@ -79,19 +90,33 @@ pub(super) fn cases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a waiter marks the value once, which stops only the conditional delete",
+            "a waiter marks the value once, which stops no request of its holder",
             [
                 words(&["SET", "lock:a", OURS, "PX", "5000"]),
                 acquire("a"),
                 acquire("b"),
-                send("GET lock:a; PTTL lock:a; SET other x"),
-                eval("delete_if_equal", &["lock:a", "other"], &[OURS, "x"]),
+                send("GET lock:a; PTTL lock:a"),
                 eval("renew", &["lock:a"], &[OURS, "7000"]),
                 eval("acquire_without_queue", &["lock:a", FENCES], &[OURS, "6000", "1"]),
                 send("GET lock:a"),
                 release(OURS),
                 acquire("b"),
                 send("GET lock:a"),
+            ],
+        ),
+        Case::new(
+            "a batch deletes the locks without a mark, passes on the others, and reports each loss",
+            [
+                words(&["SET", "lock:a", OURS, "PX", "5000"]),
+                acquire("a"),
+                send("SET lock:b x; SET lock:c other; ZADD lock:e 1 x"),
+                release_batch(
+                    &["lock:a", "lock:b", "lock:c", "lock:d", "lock:e"],
+                    &[OURS, "x", "x", "x", "x"],
+                ),
+                send("GET lock:a; GET lock:b; GET lock:c; SET lock:b x"),
+                release_batch(&["lock:b", "lock:c"], &["x", "other"]),
+                send("EXISTS lock:b lock:c"),
             ],
         ),
         Case::new(

@@ -185,10 +185,15 @@ impl Execution {
         self.arguments.iter().any(|word| word == FENCE_COUNTER)
     }
 
-    /// Recognizes a release by its integer reply, because its writes can be empty or look like a
-    /// renewal's. Requests for Redlock's counter also return an integer, and are excluded.
+    /// Recognizes a release by its integer reply, one for each lock of a batch, because its writes
+    /// can be empty or look like a renewal's. Requests for Redlock's counter also return an integer,
+    /// and are excluded.
     fn is_release(&self) -> bool {
-        matches!(self.reply, Reply::Int(_)) && !self.names_counter()
+        let replies = match &self.reply {
+            Reply::Array(replies) => replies,
+            reply => std::slice::from_ref(reply),
+        };
+        !replies.is_empty() && replies.iter().all(|reply| matches!(reply, Reply::Int(_))) && !self.names_counter()
     }
 
     fn has_stored(&self, claim: &[u8], is_key: impl Fn(&[u8]) -> bool) -> bool {

@@ -60,17 +60,6 @@ pub(super) fn execute(data: &mut View<'_>, command: &[Vec<u8>]) -> Reply {
         }
         ("set", [key, value, options @ ..]) => reply(set(data, key, value, options)),
         ("del", keys) if !keys.is_empty() => count(keys.iter().filter(|key| data.del(key))),
-        ("delifeq", [key, value]) if version.has_delifeq() => {
-            reply(data.del_if_equal(key, value).map(|deleted| Reply::Int(deleted.into())))
-        }
-        ("delifeq", _) if version.has_delifeq() => wrong_arguments(name),
-        ("delex", [key, condition, value]) if version.has_delex() && condition.eq_ignore_ascii_case(b"ifeq") => {
-            let deleted = data.del_if_equal(key, value);
-            let deleted =
-                deleted.map_err(|_| "ERR Key should be of string type if conditions are specified".to_owned());
-            reply(deleted.map(|deleted| Reply::Int(deleted.into())))
-        }
-        ("delex", _) if version.has_delex() => wrong_arguments(name),
         ("exists", keys) if !keys.is_empty() => count(keys.iter().filter(|key| data.exists(key))),
         ("pttl", [key]) => Reply::Int(data.pttl(key)),
         ("pexpire", [key, ttl]) => reply(data.pexpire(key, ttl).map(|done| Reply::Int(done.into()))),

@@ -159,13 +159,6 @@ impl View<'_> {
         }
     }
 
-    /// Deletes the key if it has this value (`DELIFEQ`). Returns whether it was deleted.
-    pub(super) fn del_if_equal(&mut self, key: &[u8], value: &[u8]) -> Result<bool, String> {
-        self.need_no_memory();
-        let is_equal = self.get(key)?.as_deref() == Some(value);
-        Ok(is_equal && self.del(key))
-    }
-
     /// Whether the key exists, with a value of any type.
     pub(super) fn exists(&mut self, key: &[u8]) -> bool {
         self.entry(key).is_some()

@@ -21,13 +21,13 @@ pub struct Version {
 }
 
 impl Version {
-    /// Has `DELIFEQ`.
+    /// A recent Valkey.
     pub const VALKEY_9_1: Self = Self::new(Product::Valkey, (9, 1, 2));
-    /// Has `DELEX … IFEQ`.
+    /// A recent Redis.
     pub const REDIS_8_6: Self = Self::new(Product::Redis, (8, 6, 2));
-    /// Has no conditional delete.
+    /// The oldest Redis with `SET … NX GET`.
     pub const REDIS_7_0: Self = Self::new(Product::Redis, (7, 0, 15));
-    /// Has no conditional delete and no `SET … NX GET`.
+    /// Has no `SET … NX GET`.
     pub const REDIS_6_2: Self = Self::new(Product::Redis, (6, 2, 5));
 
     const fn new(product: Product, number: (u32, u32, u32)) -> Self {
@@ -52,14 +52,6 @@ impl Version {
             Product::Redis => "redis",
             Product::Valkey => "valkey",
         }
-    }
-
-    pub(super) fn has_delifeq(self) -> bool {
-        self.product == Product::Valkey && self.number >= (9, 0, 0)
-    }
-
-    pub(super) fn has_delex(self) -> bool {
-        self.product == Product::Redis && self.number >= (8, 4, 0)
     }
 
     /// From 7.2, floats are formatted with as few digits as possible. Older versions use 17.

@@ -57,7 +57,7 @@ fn simulation_catches_release_without_token_check() {
         "if not held then",
         ENDED,
     );
-    assert_found(one_server, "keys[i]) == values[i] then", "keys[i]) then", ENDED);
+    assert_found(one_server, "lock) == value then", "lock) then", ENDED);
 }
 
 #[test]

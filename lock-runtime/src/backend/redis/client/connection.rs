@@ -12,9 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::batch::{Operation, Replies, command};
 use super::connection_pool::ConnectionsShared;
-use super::endpoint::Opened;
 use super::error::{CLUSTER_NODE, classify, code, no_reply};
-use super::native_commands::NativeCommands;
+use super::multiplexer::Multiplexer;
 use super::reply;
 use super::script::{ScriptCall, SentScripts};
 use crate::backend::{Applied, BackendError, BackendResult, admit};
@@ -39,14 +38,14 @@ pub(crate) struct Connection {
 // these fields (false sharing).
 #[repr(align(64))]
 pub(crate) struct ConnectionState {
-    opened: Opened,
+    multiplexer: Multiplexer,
     /// The number of failovers that the client had seen when this connection was opened. If that
     /// number has grown since, the connection leads to a former master.
     pub(crate) failover_epoch: u64,
     pub(crate) opened_at: BootInstant,
     /// The pool that owns this connection and replaces it when it dies.
     connections: Weak<ConnectionsShared>,
-    native_commands: Option<NativeCommands>,
+    has_set_nx_get: bool,
     sent_scripts: SentScripts,
     in_flight: AtomicUsize,
     acquires: Semaphore,
@@ -65,17 +64,17 @@ pub(crate) struct ConnectionState {
 
 impl Connection {
     pub(crate) fn new(
-        opened: Opened,
-        native_commands: Option<NativeCommands>,
+        multiplexer: Multiplexer,
+        has_set_nx_get: bool,
         connections: &Arc<ConnectionsShared>,
         failover_epoch: u64,
     ) -> Self {
         let state = ConnectionState {
-            opened,
+            multiplexer,
             failover_epoch,
             opened_at: connections.now(),
             connections: Arc::downgrade(connections),
-            native_commands,
+            has_set_nx_get,
             sent_scripts: SentScripts::default(),
             in_flight: AtomicUsize::new(0),
             acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
@@ -99,7 +98,7 @@ impl Connection {
     /// Returns a counter that increases as replies arrive, including replies to requests that have
     /// timed out.
     pub(crate) fn progress(&self) -> u64 {
-        self.state.opened.batcher.answered()
+        self.state.multiplexer.answered()
     }
 
     /// Makes a stalled connection usable again after it has received a reply.
@@ -141,19 +140,8 @@ impl Connection {
 
     /// Returns true if the server supports `SET … NX GET`, which can acquire a free lock without a
     /// script.
-    pub(crate) fn has_native_commands(&self) -> bool {
-        self.state.native_commands.is_some()
-    }
-
-    pub(crate) fn delete_if_equal(&self, key: &str, value: String) -> Operation {
-        let native = self.state.native_commands;
-        match native.and_then(|native| native.delete_if_equal(key, &value)) {
-            Some(command) => Operation::Command(command),
-            None => Operation::Delete {
-                key: key.to_owned(),
-                value,
-            },
-        }
+    pub(crate) fn has_set_nx_get(&self) -> bool {
+        self.state.has_set_nx_get
     }
 
     /// Runs a script by its hash, or by its source if the server replies NOSCRIPT.
@@ -162,34 +150,37 @@ impl Connection {
     /// failover it would otherwise take two round trips, and later calls could overtake it.
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
         if !self.state.sent_scripts.insert(call) {
-            match self.send(call.by_hash().clone(), call.written.clone(), deadline).await {
+            match self.send(call.by_hash(), call.written.clone(), deadline).await {
                 Err(CommandError::NoScript) => {}
                 reply => return reply,
             }
         }
-        Box::pin(self.send(call.with_source(), call.written.clone(), deadline)).await
+        Box::pin(self.send(&call.with_source(), call.written.clone(), deadline)).await
     }
 
     pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
-        self.send(command.clone(), None, deadline).await
+        self.send(command, None, deadline).await
     }
 
     async fn send(
         &self,
-        command: Cmd,
+        command: &Cmd,
         written: Option<Arc<Notify>>,
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
-        let replies = self.exchange(Operation::Command(command), written, deadline).await?;
+        let operation = Operation::Commands(std::slice::from_ref(command));
+        let replies = self.exchange(operation, written, deadline).await?;
         self.check(replies.into_values().next().unwrap_or_default())
     }
 
+    /// Notifies `written` when the operation has been written to the socket.
     pub(crate) async fn run(
         &self,
-        operation: Operation,
+        operation: Operation<'_>,
+        written: Option<Arc<Notify>>,
         deadline: &Deadline,
     ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
-        let replies = self.exchange(operation, None, deadline).await?;
+        let replies = self.exchange(operation, written, deadline).await?;
         Ok(replies.into_values().map(|reply| self.check(reply)))
     }
 
@@ -203,11 +194,11 @@ impl Connection {
     /// Awaits the replies until the deadline, or until the connection is found to be dead.
     async fn exchange(
         &self,
-        operation: Operation,
+        operation: Operation<'_>,
         written: Option<Arc<Notify>>,
         deadline: &Deadline,
     ) -> Result<Replies, CommandError> {
-        let mut reply = pin!(self.state.opened.batcher.send(operation, written));
+        let mut reply = pin!(self.state.multiplexer.send(operation, written));
         let (state, runtime) = (&*self.state, deadline.runtime());
         let _in_flight = InFlight::new(&state.in_flight);
         let (sent, progress) = (runtime.clock.now(), self.progress());
@@ -230,7 +221,7 @@ impl Connection {
     }
 
     /// Resolves when an overdue request should be given up: at its deadline, or once this
-    /// connection is found to be dead. The `redis` crate would wait forever on a dead connection.
+    /// connection is found to be dead.
     ///
     /// `progress` is the value of [`Self::progress`] when the request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {

@@ -20,10 +20,10 @@ use tracing::instrument::WithSubscriber;
 
 use super::batch::Operation;
 use super::connection::Connection;
-use super::endpoint::{Endpoint, Opened, ServerLocator};
+use super::endpoint::{Endpoint, ServerLocator};
 use super::error::no_reply;
-use super::native_commands::NativeCommands;
-use super::url;
+use super::multiplexer::Multiplexer;
+use super::{url, version};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
@@ -206,7 +206,12 @@ impl ConnectionsShared {
                     let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
                     // `connection` was opened before the stall, so check that it still replies.
                     // HELLO needs no permissions, and even an error counts as a reply.
-                    drop(connection.run(Operation::Command(cmd("HELLO")), &deadline).await.ok()?);
+                    drop(
+                        connection
+                            .run(Operation::Commands(&[cmd("HELLO")]), None, &deadline)
+                            .await
+                            .ok()?,
+                    );
                 }
                 Some(())
             };
@@ -226,18 +231,17 @@ impl ConnectionsShared {
         }
     }
 
-    /// Verifies the server with `ServerLocator::check_server` and detects which optional commands
-    /// it supports, in one round trip.
+    /// Verifies the server with `ServerLocator::check_server` and detects its version, in one
+    /// round trip.
     async fn check_server(
         self: &Arc<Self>,
         endpoint: &Endpoint,
-        opened: Opened,
+        opened: Multiplexer,
         failover_epoch: u64,
     ) -> BackendResult<Connection> {
-        let (mut one, mut other) = (opened.connection.clone(), opened.connection.clone());
-        let (checked, native_commands) = join(
-            timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, &mut one)),
-            timeout(CHECK_TIMEOUT, NativeCommands::of(&mut other)),
+        let (checked, has_set_nx_get) = join(
+            timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, &opened)),
+            timeout(CHECK_TIMEOUT, version::has_set_nx_get(&opened)),
         )
         .await;
         let checked = checked.map_err(|_| no_reply("waiting for the first reply from", Applied::No))?;
@@ -245,10 +249,13 @@ impl ConnectionsShared {
             failure.applied = Applied::No;
             return Err(failure);
         }
-        // `native_commands` is `Err` if its HELLO request timed out. In that case, assume that the
-        // server has no optional commands, and use scripts.
-        let native_commands = native_commands.unwrap_or_default();
-        Ok(Connection::new(opened, native_commands, self, failover_epoch))
+        // After a timeout, use scripts, which every server has.
+        Ok(Connection::new(
+            opened,
+            has_set_nx_get == Ok(true),
+            self,
+            failover_epoch,
+        ))
     }
 
     pub(crate) fn now(&self) -> BootInstant {

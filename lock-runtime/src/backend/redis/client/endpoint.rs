@@ -7,32 +7,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use futures_util::future::join;
-use redis::aio::{MultiplexedConnection, PubSub};
-use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError};
+use futures_util::TryFutureExt;
+use redis::aio::PubSub;
+use redis::{RedisConnectionInfo, RedisError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::batch::Batcher;
 use super::error::{classify, is_login_refused, no_reply, redis_error, without_login};
+use super::multiplexer::Multiplexer;
 use crate::backend::net::credentials::{ANSWER_LIFETIME, Credentials};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
 use crate::backend::net::tls::{self, TlsClient};
-use crate::backend::net::writes::Writes;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, with_cause};
-use crate::background::runtime::boxed;
 
 /// The timeout for opening a connection, including the handshake. An operation with a shorter
 /// timeout fails earlier, but the connection is still opened for the next operation.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A new connection for commands. It closes once all of these fields are dropped.
-pub(crate) struct Opened {
-    pub(crate) connection: MultiplexedConnection,
-    pub(crate) batcher: Batcher,
-}
 
 #[derive(Clone)]
 pub(crate) struct Endpoint {
@@ -65,17 +57,6 @@ pub(crate) enum NamedBy {
     Url,
     Sentinels,
     Cluster,
-}
-
-fn connection_config() -> AsyncConnectionConfig {
-    AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        // Disable the response timeout, because it adds 3 % overhead (measured) and callers have
-        // their own timeouts.
-        .set_response_timeout(None)
-        // Use a large request buffer, because requests that must wait for space in it can be sent
-        // out of order.
-        .set_pipeline_buffer_size(1 << 16)
 }
 
 impl Endpoint {
@@ -120,7 +101,7 @@ impl Endpoint {
         }
     }
 
-    pub(crate) async fn open(&self) -> BackendResult<Opened> {
+    pub(crate) async fn open(&self) -> BackendResult<Multiplexer> {
         let last_attempt = Instant::now() + CONNECT_TIMEOUT - ANSWER_LIFETIME;
         loop {
             let login = self.login().await?;
@@ -162,21 +143,10 @@ impl Endpoint {
         })
     }
 
-    async fn open_multiplexed(&self, login: &RedisConnectionInfo, deadline: Instant) -> BackendResult<Opened> {
-        let (writes, deadline) = (Arc::<Writes>::default(), Some(deadline));
-        let stream = writes.watch(self.open_stream(deadline).await?);
-        let connecting = async {
-            let connected = MultiplexedConnection::new_with_config(login, stream, connection_config()).await;
-            connected.map_err(|error| self.login_failure(error))
-        };
-        let (connection, driver) = with_deadline(deadline, connecting, || self.connect_timeout()).await?;
-        let (batcher, batches) = Batcher::new(connection.clone(), Arc::clone(&writes));
-        // The driver does the socket I/O until the last clone of the connection is dropped.
-        // It shares a task with the batcher, so that it writes each batch at once.
-        tokio::spawn(boxed(async move {
-            join(batches, writes.drive(driver)).await;
-        }));
-        Ok(Opened { connection, batcher })
+    async fn open_multiplexed(&self, login: &RedisConnectionInfo, deadline: Instant) -> BackendResult<Multiplexer> {
+        let stream = self.open_stream(Some(deadline)).await?;
+        let opening = Multiplexer::open(stream, login).map_err(|error| self.login_failure(error));
+        with_deadline(Some(deadline), opening, || self.connect_timeout()).await
     }
 
     async fn open_stream(&self, deadline: Option<Instant>) -> BackendResult<Box<dyn Stream>> {
@@ -320,11 +290,7 @@ pub(crate) trait ServerLocator: Send + Sync + 'static {
 
     /// Verifies a new connection's server (for example, that it is the master) before any operation
     /// is sent.
-    fn check_server<'a>(
-        &'a self,
-        _endpoint: &'a Endpoint,
-        _connection: &'a mut MultiplexedConnection,
-    ) -> BackendFuture<'a, ()> {
+    fn check_server<'a>(&'a self, _endpoint: &'a Endpoint, _connection: &'a Multiplexer) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 

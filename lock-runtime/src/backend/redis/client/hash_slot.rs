@@ -32,7 +32,7 @@ fn tag(key: &[u8]) -> Option<&[u8]> {
 ///
 /// A CRC is linear, so XORing a tag with `DIGITS[i]` flips only bit `i` of the tag's slot. Starting
 /// from the tag `000000`, this function flips bits until the slot equals `slot`.
-pub(crate) fn tag_of(slot: u16) -> String {
+pub(crate) fn tag_of(slot: u16) -> impl Iterator<Item = char> {
     /// The slot of `000000`.
     const OF_ZEROS: u16 = 14_824;
     const DIGITS: [u32; 14] = [
@@ -42,7 +42,9 @@ pub(crate) fn tag_of(slot: u16) -> String {
     let changed = slot ^ OF_ZEROS;
     let bits = DIGITS.iter().enumerate().filter(|(bit, _)| changed >> bit & 1 == 1);
     let digits = bits.fold(0, |digits, (_, bit)| digits ^ bit);
-    format!("{digits:06o}")
+    (0..6)
+        .rev()
+        .map(move |place| char::from(b'0' + (digits >> (3 * place) & 7) as u8))
 }
 
 #[cfg(test)]
@@ -62,7 +64,7 @@ mod tests {
     #[test]
     fn every_slot_has_hash_tag() {
         for number in 0..SLOTS {
-            assert_eq!(slot(&tag_of(number)), number);
+            assert_eq!(slot(&String::from_iter(tag_of(number))), number);
         }
     }
 }

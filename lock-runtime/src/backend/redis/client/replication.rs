@@ -95,7 +95,9 @@ async fn run(
     }
     // Use EVAL, not EVALSHA: ASKING covers only the next command, so a retry after NOSCRIPT would
     // run without ASKING.
-    let commands = Operation::Commands(vec![cmd("ASKING"), call.with_source()]);
-    let reply = Box::pin(connection.run(commands, deadline)).await?.nth(1);
+    let commands = [cmd("ASKING"), call.with_source()];
+    let reply = Box::pin(connection.run(Operation::Commands(&commands), None, deadline))
+        .await?
+        .nth(1);
     reply.unwrap_or_else(|| Err(reply::unexpected(&Value::Nil).into()))
 }

@@ -8,7 +8,6 @@ use redis::{Cmd, Script, ToRedisArgs, Value, cmd};
 use tokio::sync::Notify;
 
 pub(crate) static COMMAND: LuaScript = LuaScript::new(include_str!("command.lua"));
-pub(crate) static DELETE_IF_EQUAL: LuaScript = LuaScript::new(include_str!("delete_if_equal.lua"));
 
 /// A script's source and its hash, which is computed on first use.
 pub(crate) struct LuaScript {
@@ -61,11 +60,19 @@ impl LuaScript {
         }
     }
 
+    /// Returns the first two words of a call.
+    pub(super) fn command(&self, is_cached: bool) -> [&str; 2] {
+        if is_cached {
+            ["EVALSHA", self.script.get_or_init(|| Script::new(self.text)).get_hash()]
+        } else {
+            ["EVAL", self.text]
+        }
+    }
+
     /// Starts a call with `count` keys. Pass the keys as the first arguments.
     pub(crate) fn keys(&'static self, count: usize) -> ScriptCall {
-        let hash = self.script.get_or_init(|| Script::new(self.text)).get_hash();
         let mut by_hash = Cmd::with_capacity(2 * count + 8, 128 * count + 256);
-        by_hash.arg(("EVALSHA", hash, count));
+        by_hash.arg((&self.command(true), count));
         ScriptCall {
             script: self,
             by_hash,

@@ -12,13 +12,13 @@ use std::time::Duration;
 use ::url::Url;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use redis::aio::MultiplexedConnection;
 use redis::{Value, cmd};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::{classify, is_login_refused, no_reply};
+use super::multiplexer::Multiplexer;
 use super::reply::{text, unexpected};
 use super::url::{self, Sentinel};
 use crate::backend::settings::BackendSettings;
@@ -188,13 +188,9 @@ impl ServerLocator for SentinelLocator {
         })
     }
 
-    fn check_server<'a>(
-        &'a self,
-        endpoint: &'a Endpoint,
-        connection: &'a mut MultiplexedConnection,
-    ) -> BackendFuture<'a, ()> {
+    fn check_server<'a>(&'a self, endpoint: &'a Endpoint, connection: &'a Multiplexer) -> BackendFuture<'a, ()> {
         Box::pin(async move {
-            let reply = connection.send_packed_command(&cmd("ROLE")).await;
+            let reply = connection.command(&cmd("ROLE")).await;
             let role = match reply.and_then(Value::extract_error).map_err(classify)? {
                 Value::Array(parts) => parts.first().and_then(text),
                 other => return Err(unexpected(&other)),
@@ -230,9 +226,9 @@ async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Optio
 }
 
 async fn query_endpoint(sentinel: &Endpoint, service: &str) -> BackendResult<Option<(String, u16)>> {
-    let mut connection = sentinel.open().await?.connection;
+    let connection = sentinel.open().await?;
     let request = cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service).to_owned();
-    let reply = connection.send_packed_command(&request).await.map_err(classify)?;
+    let reply = connection.command(&request).await.map_err(classify)?;
     match reply.extract_error().map_err(classify)? {
         Value::Nil => Ok(None),
         Value::Array(parts) => {

@@ -18,12 +18,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
-use redis::{Cmd, RedisError, cmd, pipe};
+use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd, pipe};
 use tokio::time::{Instant, timeout};
 
 use crate::backend::redis::client::endpoint::{Endpoint, ServerLocator};
 use crate::backend::redis::client::error::classify;
+use crate::backend::redis::client::multiplexer::Multiplexer;
 use crate::backend::redis::key_names::KeyNames;
 use crate::backend::redis::millis;
 use crate::backend::redis::scripts::RAISE_FENCE;
@@ -155,25 +155,21 @@ struct ServerMemory {
 }
 
 async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> BackendResult<ServerMemory> {
-    let mut connection = endpoint.open().await?.connection;
-    let server = server_run(&mut connection).await?;
-    read_memory(&mut connection, names, &server.run_id).await
+    let connection = endpoint.open().await?;
+    let server = server_run(&connection).await?;
+    read_memory(&connection, names, &server.run_id).await
 }
 
-async fn read_memory(
-    connection: &mut MultiplexedConnection,
-    names: KeyNames<'_>,
-    run_id: &str,
-) -> BackendResult<ServerMemory> {
+async fn read_memory(connection: &Multiplexer, names: KeyNames<'_>, run_id: &str) -> BackendResult<ServerMemory> {
     type Replies = (Option<String>, Option<u64>, Option<u64>, (u64, u64));
-    let (voter, longest, fence, (seconds, micros)): Replies = pipe()
+    let mut reads = pipe();
+    reads
         .get(names.voter_run_id())
         .get(names.longest_ttl())
         .get(names.fence_counter())
-        .cmd("TIME")
-        .query_async(connection)
-        .await
-        .map_err(classify)?;
+        .cmd("TIME");
+    let replies = connection.pipeline(&reads).await.map(Value::Array);
+    let (voter, longest, fence, (seconds, micros)): Replies = parse(replies)?;
     Ok(ServerMemory {
         time: seconds.saturating_mul(1_000_000).saturating_add(micros),
         has_valid_marker: voter.as_deref() == Some(run_id),
@@ -187,9 +183,8 @@ struct ServerRun {
     up: Duration,
 }
 
-async fn server_run(connection: &mut MultiplexedConnection) -> BackendResult<ServerRun> {
-    let reply: Result<String, RedisError> = cmd("INFO").arg("server").query_async(connection).await;
-    let info = ServerInfo(reply.map_err(classify)?);
+async fn server_run(connection: &Multiplexer) -> BackendResult<ServerRun> {
+    let info = ServerInfo(parse(connection.command(cmd("INFO").arg("server")).await)?);
     let up = info.get("uptime_in_seconds").and_then(|seconds| seconds.parse().ok());
     match (info.get("run_id"), up) {
         (Some(run_id), Some(seconds)) => Ok(ServerRun {
@@ -211,7 +206,7 @@ struct GuardedServer {
 }
 
 impl GuardedServer {
-    async fn verify(&self, address: &str, connection: &mut MultiplexedConnection) -> BackendResult<()> {
+    async fn verify(&self, address: &str, connection: &Multiplexer) -> BackendResult<()> {
         self.guard.suspended.lock()[self.index] = None;
         let server = server_run(connection).await?;
         if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
@@ -262,8 +257,13 @@ impl GuardedServer {
     }
 }
 
-async fn store(connection: &mut MultiplexedConnection, command: &Cmd) -> BackendResult<()> {
-    command.exec_async(connection).await.map_err(classify)
+async fn store(connection: &Multiplexer, command: &Cmd) -> BackendResult<()> {
+    parse(connection.command(command).await)
+}
+
+fn parse<T: FromRedisValue>(reply: RedisResult<Value>) -> BackendResult<T> {
+    let parsed = reply.and_then(|reply| Ok(T::from_redis_value(reply.extract_error()?)?));
+    parsed.map_err(classify)
 }
 
 impl ServerLocator for GuardedServer {
@@ -276,11 +276,7 @@ impl ServerLocator for GuardedServer {
         Box::pin(std::future::ready(endpoint))
     }
 
-    fn check_server<'a>(
-        &'a self,
-        endpoint: &'a Endpoint,
-        connection: &'a mut MultiplexedConnection,
-    ) -> BackendFuture<'a, ()> {
+    fn check_server<'a>(&'a self, endpoint: &'a Endpoint, connection: &'a Multiplexer) -> BackendFuture<'a, ()> {
         Box::pin(async move { self.verify(&endpoint.address(), connection).await })
     }
 }

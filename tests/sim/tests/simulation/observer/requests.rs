@@ -10,6 +10,7 @@ use lock_sim::server::{Server, ServerClock, SessionId, Version};
 
 use super::{assert_violations, guard, start};
 
+const RELEASE: [&str; 5] = ["EVAL", "return redis.call('DEL', KEYS[1])", "1", LOCK, MINE];
 const LOCK: &str = "lock:k0";
 const FENCES: &str = "lock:distributed-lock:fences";
 const QUEUE: &str = "lock:distributed-lock:waiters:{0}:k0";
@@ -246,7 +247,7 @@ async fn checker_finds_two_holders_from_plain_commands() {
     world.acquire(MINE, low);
     world.hold(0, &first);
     // The server releases the lock, but the process still believes that it holds it.
-    assert_eq!(world.send(&["DELIFEQ", LOCK, MINE]), Reply::Int(1));
+    assert_eq!(world.send(&RELEASE), Reply::Int(1));
     world.acquire(THEIRS, high);
     world
         .observer
@@ -262,7 +263,7 @@ async fn checker_finds_decreasing_fence_from_plain_commands() {
     let hold = world.hold(0, &second);
     let ended = world.now;
     world.observer.ended(hold, || ended);
-    world.send(&["DELIFEQ", LOCK, MINE]);
+    world.send(&RELEASE);
     world.send(&["DEL", FENCES]);
     world.acquire(THEIRS, low);
     world.hold(1, &first);
@@ -271,21 +272,12 @@ async fn checker_finds_decreasing_fence_from_plain_commands() {
 
 #[tokio::test]
 async fn checker_rejects_holder_whose_lock_was_released() {
-    let delifeq: &[&str] = &["DELIFEQ", LOCK, MINE];
-    let delex: &[&str] = &["DELEX", LOCK, "IFEQ", MINE];
-    for (version, delete, is_released) in [
-        (Version::VALKEY_9_1, delifeq, true),
-        (Version::VALKEY_9_1, delex, false),
-        (Version::REDIS_8_6, delex, true),
-        (Version::REDIS_8_6, delifeq, false),
-        (Version::REDIS_7_0, delex, false),
-        (Version::REDIS_7_0, delifeq, false),
-    ] {
+    for (delete, is_released) in [(&RELEASE[..], true), (&["UNKNOWN", LOCK, MINE], false)] {
         let (guard, fence) = lease().await;
-        let mut world = World::with(version);
+        let mut world = World::new();
         world.acquire(MINE, fence);
         let reply = world.send(delete);
-        assert_eq!(reply == Reply::Int(1), is_released, "{version}: {reply:?}");
+        assert_eq!(reply == Reply::Int(1), is_released, "{reply:?}");
         world.hold(0, &guard);
         assert_violations(
             &world.observer,
@@ -341,7 +333,7 @@ fn checker_allows_lock_taken_after_shutdown() {
     let mut world = World::new();
     world.observer.shuts_down(0, Duration::ZERO);
     world.now = Duration::from_millis(1_500);
-    world.send(&["DELIFEQ", LOCK, MINE]);
+    world.send(&RELEASE);
     world.take(MINE);
     world
         .observer

@@ -1,0 +1,333 @@
+//! Sends the requests of a connection in order, without waiting for earlier replies.
+//!
+//! On a quiet connection, the requesting thread writes at once, which saves a thread switch. That
+//! write never blocks. A task on the background thread, the *driver*, writes all other requests in
+//! batches, and reads the replies. The `redis` crate logs in, and parses each reply.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use futures_util::TryFutureExt;
+use futures_util::task::AtomicWaker;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, Cmd, Pipeline, RedisConnectionInfo, RedisError, RedisResult, Value};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{Notify, oneshot};
+
+use super::batch::{Batch, KEPT_BYTES, Operation, PendingReplies, Replies, move_bytes};
+use crate::backend::net::stream::Stream;
+use crate::background::clock::{BootInstant, Clock};
+use crate::background::runtime::boxed;
+use crate::sync::Mutex;
+
+/// A connection is quiet with up to this many operations in flight.
+const QUIET_OPERATIONS: usize = 4;
+
+/// The connection closes once all clones are dropped.
+#[derive(Clone)]
+pub(crate) struct Multiplexer(Arc<Owner>);
+
+struct Owner(Arc<Shared>);
+
+struct Shared {
+    /// Lock this before `queue`.
+    socket: Mutex<Socket>,
+    /// Has the error once the connection is broken.
+    queue: Mutex<RedisResult<Queue>>,
+    driver: AtomicWaker,
+    is_closing: AtomicBool,
+    /// The number of batches that received replies, even if their callers have stopped waiting.
+    answered: AtomicU64,
+    /// True once the server has cached the script of [`Operation::Merged`], so that EVALSHA works.
+    is_script_cached: AtomicBool,
+    clock: Clock,
+}
+
+#[derive(Default)]
+struct Socket {
+    stream: Option<Box<dyn Stream>>,
+    output: Output,
+}
+
+#[derive(Default)]
+struct Output {
+    bytes: Vec<u8>,
+    /// To be notified when `bytes` have been written.
+    written: Vec<Arc<Notify>>,
+}
+
+#[derive(Default)]
+struct Queue {
+    batch: Batch,
+    /// The finished batches that the socket does not have yet.
+    output: Output,
+    /// The finished batches without a reply, with their times.
+    pending: VecDeque<(PendingReplies, BootInstant)>,
+    operations: usize,
+}
+
+impl Multiplexer {
+    /// Logs in, and spawns the driver on the current runtime. Has no timeout.
+    pub(super) async fn open(stream: Box<dyn Stream>, login: &RedisConnectionInfo) -> RedisResult<Self> {
+        let shared = Arc::new(Shared {
+            socket: Mutex::default(),
+            queue: Mutex::new(Ok(Queue::default())),
+            driver: AtomicWaker::new(),
+            is_closing: AtomicBool::new(false),
+            answered: AtomicU64::new(0),
+            is_script_cached: AtomicBool::new(false),
+            clock: Clock::for_caller(),
+        });
+        shared.socket.lock().stream = Some(stream);
+        let stream = SharedStream(Arc::clone(&shared));
+        drop(MultiplexedConnection::new_with_config(login, stream, AsyncConnectionConfig::new()).await?);
+        tokio::spawn(boxed(Driver(Arc::clone(&shared)).run()));
+        Ok(Self(Arc::new(Owner(shared))))
+    }
+
+    pub(crate) fn answered(&self) -> u64 {
+        self.0.0.answered.load(Ordering::Relaxed)
+    }
+
+    /// Sends the operation, even if the future is never polled. Notifies `written` when it has been
+    /// written to the socket. Returns the replies, and how long the server took.
+    pub(crate) fn send(
+        &self,
+        operation: Operation<'_>,
+        written: Option<Arc<Notify>>,
+    ) -> impl Future<Output = RedisResult<(Replies, Duration)>> + use<'_> {
+        let (shared, (sender, replies)) = (&*self.0.0, oneshot::channel());
+        let is_quiet = shared.queue.lock().as_mut().is_ok_and(|queue| {
+            if !queue.batch.admits(operation) {
+                shared.finish_batch(queue);
+            }
+            queue.batch.push(operation, sender);
+            queue.output.written.extend(written);
+            queue.operations += 1;
+            queue.operations <= QUIET_OPERATIONS
+        });
+        let mut without_waker = Context::from_waker(Waker::noop());
+        if !is_quiet || !matches!(shared.poll_write(&mut without_waker), Poll::Ready(Ok(()))) {
+            shared.driver.wake();
+        }
+        let error = || {
+            shared
+                .queue
+                .lock()
+                .as_ref()
+                .err()
+                .cloned()
+                .unwrap_or_else(|| closed().into())
+        };
+        replies.map_err(move |_| error())
+    }
+
+    pub(crate) async fn command(&self, command: &Cmd) -> RedisResult<Value> {
+        let (replies, _) = self
+            .send(Operation::Commands(std::slice::from_ref(command)), None)
+            .await?;
+        Ok(replies.into_values().next().unwrap_or_default())
+    }
+
+    /// `pipeline` must not be empty.
+    pub(crate) async fn pipeline(&self, pipeline: &Pipeline) -> RedisResult<Vec<Value>> {
+        let commands: Vec<_> = pipeline.cmd_iter().cloned().collect();
+        let (replies, _) = self.send(Operation::Commands(&commands), None).await?;
+        Ok(replies.into_values().collect())
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        self.0.is_closing.store(true, Ordering::Release);
+        self.0.driver.wake();
+    }
+}
+
+impl Shared {
+    fn finish_batch(&self, queue: &mut Queue) {
+        let is_script_cached = self.is_script_cached.load(Ordering::Relaxed);
+        let pending = queue.batch.finish(&mut queue.output.bytes, is_script_cached);
+        queue.pending.extend(pending.map(|pending| (pending, self.clock.now())));
+    }
+
+    /// Writes all requests so far.
+    fn poll_write(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut socket = self.socket.lock();
+        let Socket { stream, output } = &mut *socket;
+        if let Ok(queue) = &mut *self.queue.lock() {
+            self.finish_batch(queue);
+            move_bytes(&mut queue.output.bytes, &mut output.bytes);
+            output.written.append(&mut queue.output.written);
+        }
+        let mut stream = open(stream)?;
+        while !output.bytes.is_empty() {
+            match ready!(stream.as_mut().poll_write(context, &output.bytes))? {
+                0 => return Poll::Ready(Err(closed())),
+                count => drop(output.bytes.drain(..count)),
+            }
+        }
+        output.bytes.shrink_to(KEPT_BYTES);
+        ready!(stream.poll_flush(context))?;
+        let written = std::mem::take(&mut output.written);
+        drop(socket);
+        written.iter().for_each(|written| written.notify_one());
+        Poll::Ready(Ok(()))
+    }
+
+    /// Closes the socket, and fails all requests.
+    fn close(&self, error: RedisError) {
+        let socket = std::mem::take(&mut *self.socket.lock());
+        let mut queue = self.queue.lock();
+        let unanswered = queue.is_ok().then(|| std::mem::replace(&mut *queue, Err(error)));
+        // Wake the callers only after unlocking, because a waker can run arbitrary code.
+        drop((queue, socket, unanswered));
+    }
+}
+
+/// Closes the connection when dropped, so also at the end of its runtime.
+struct Driver(Arc<Shared>);
+
+impl Driver {
+    async fn run(self) {
+        let (shared, mut read) = (&self.0, pin!(self.read()));
+        let ended = poll_fn(|context| {
+            shared.driver.register(context.waker());
+            let is_closing = shared.is_closing.load(Ordering::Acquire);
+            // Read also while a write is blocked, because the server may be blocked on its reply.
+            let _pending = read.as_mut().poll(context)?;
+            ready!(shared.poll_write(context))?;
+            if !is_closing {
+                return Poll::Pending;
+            }
+            open(&mut shared.socket.lock().stream)?
+                .poll_shutdown(context)
+                .map_err(RedisError::from)
+        });
+        if let Err(error) = ended.await {
+            shared.close(error);
+        }
+    }
+
+    async fn read(&self) -> RedisResult<Infallible> {
+        let (shared, mut stream) = (&self.0, SharedStream(Arc::clone(&self.0)));
+        // The `redis` crate does not export the type of the decoder.
+        #[expect(clippy::default_trait_access)]
+        let (mut decoder, mut replies, mut batch) = (Default::default(), Vec::new(), None);
+        loop {
+            match redis::parse_redis_value_async(&mut decoder, &mut stream).await? {
+                Value::Push { .. } => continue,
+                reply => replies.push(reply),
+            }
+            if batch.is_none() {
+                batch = Some(
+                    self.oldest_batch()
+                        .ok_or_else(|| io::Error::other("a reply has no request"))?,
+                );
+            }
+            if let Some((pending, sent)) = batch.take_if(|(pending, _)| pending.count == replies.len()) {
+                if pending.has_merged_call {
+                    let has_run = matches!(replies.first(), Some(Value::Int(_) | Value::Array(_)));
+                    shared.is_script_cached.store(has_run, Ordering::Relaxed);
+                }
+                shared.answered.fetch_add(1, Ordering::Relaxed);
+                pending.deliver(&mut replies, shared.clock.now().since(sent));
+                replies.clear();
+            }
+        }
+    }
+
+    fn oldest_batch(&self) -> Option<(PendingReplies, BootInstant)> {
+        let mut queue = self.0.queue.lock();
+        let queue = queue.as_mut().ok()?;
+        let oldest = queue.pending.pop_front()?;
+        queue.operations -= oldest.0.operations();
+        Some(oldest)
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.0.close(closed().into());
+    }
+}
+
+fn closed() -> io::Error {
+    io::ErrorKind::BrokenPipe.into()
+}
+
+fn open(stream: &mut Option<Box<dyn Stream>>) -> io::Result<Pin<&mut Box<dyn Stream>>> {
+    stream.as_mut().map(Pin::new).ok_or_else(closed)
+}
+
+/// Lends the stream to the `redis` crate.
+struct SharedStream(Arc<Shared>);
+
+impl AsyncRead for SharedStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        open(&mut self.0.socket.lock().stream)?.poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for SharedStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        open(&mut self.0.socket.lock().stream)?.poll_write(cx, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        open(&mut self.0.socket.lock().stream)?.poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        open(&mut self.0.socket.lock().stream)?.poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use redis::cmd;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+
+    use super::*;
+
+    /// Returns a connection whose socket has room for 64 bytes, and the server's end.
+    async fn connection() -> (Multiplexer, DuplexStream) {
+        let ((client, server), login) = (duplex(64), RedisConnectionInfo::default().set_skip_set_lib_name());
+        (Multiplexer::open(Box::new(client), &login).await.unwrap(), server)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn driver_finishes_blocked_write_of_unpolled_caller() {
+        let ((connection, mut server), written) = (connection().await, Arc::new(Notify::new()));
+        let commands = [cmd(&"A".repeat(1_000)), cmd("B")];
+        let _unpolled = connection.send(Operation::Commands(&commands[..1]), Some(Arc::clone(&written)));
+        let second = connection.send(Operation::Commands(&commands[1..]), None);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(written.notified().now_or_never(), None);
+
+        let expected = commands.each_ref().map(Cmd::get_packed_command).concat();
+        let mut received = vec![0; expected.len()];
+        server.read_exact(&mut received).await.unwrap();
+        assert_eq!(received, expected);
+        server.write_all(b":1\r\n>1\r\n+pushed\r\n:2\r\n").await.unwrap();
+        assert_eq!(Vec::from_iter(second.await.unwrap().0.into_values()), [Value::Int(2)]);
+        assert_eq!(written.notified().now_or_never(), Some(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reply_without_request_breaks_connection() {
+        let (connection, mut server) = connection().await;
+        server.write_all(b":1\r\n").await.unwrap();
+        assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
+        let error = connection.command(&cmd("PING")).await.unwrap_err();
+        assert!(error.to_string().contains("no request"), "{error}");
+    }
+}
