@@ -49,6 +49,12 @@ impl Acquirer {
     pub(super) fn give_up(&self, waiter: &Waiter) {
         if let Some(claim) = waiter.claim.stored() {
             release::give_up(&self.active_leases, claim.clone(), waiter.options.lease.ttl);
+        } else if !waiter.claim.is_idle() {
+            // The backend releases a cancelled request, but this thread's next call may come first.
+            self.context()
+                .capabilities
+                .releases
+                .record_released(waiter.claim.get().value.token);
         }
     }
 

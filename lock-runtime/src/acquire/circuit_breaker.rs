@@ -9,7 +9,7 @@ use crate::backend::{AcquireRequest, Acquired, BackendError, BackendErrorKind, B
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::key::Key;
-use crate::lease::active_leases::ActiveLeases;
+use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::release;
 use crate::options::Caller;
 use crate::sync::Mutex;
@@ -113,7 +113,7 @@ impl CircuitBreaker {
     fn probe(self: &Arc<Self>, count: usize) {
         for _ in (0..count).filter(|_| !self.leases.context.is_closed_to(Caller::Outside)) {
             let breaker = Arc::clone(self);
-            drop(self.leases.start(true, async move {
+            drop(self.leases.start(Begin::InOrder, async move {
                 let (context, request) = (&breaker.leases.context, AcquireRequest::new(PROBE_TTL));
                 let claim = context.probe_claim();
                 // If a shutdown drops the acquire, the backend releases whatever it locked.

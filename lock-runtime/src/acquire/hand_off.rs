@@ -64,7 +64,7 @@ impl Waiters for WaitQueues {
         })
     }
 
-    fn wait_for(&self, keys: &Keys) -> bool {
+    fn has_queue_for(&self, keys: &Keys) -> bool {
         let mut names = keys.all().iter().map(|key| QueueName::exclusive(key.name().into()));
         names.any(|exclusive| self.with(|queues| queues.of_lock(&exclusive).next().is_some()))
     }

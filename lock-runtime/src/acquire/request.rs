@@ -12,6 +12,7 @@ use super::multi_key;
 use super::wait_queues::CallId;
 use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim};
 use crate::background::clock::BootInstant;
+use crate::lease::active_leases::Begin;
 use crate::lease::release;
 
 pub(super) struct Request {
@@ -28,9 +29,16 @@ impl Acquirer {
     /// Sends the request, and returns the reply with its arrival time. Returns `None` if the call
     /// has ended or the background thread has stopped.
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Option<(BackendResult<Acquired>, BootInstant)> {
-        let (acquirer, is_contended) = (Arc::clone(self), request.claim.is_contended);
+        let acquirer = Arc::clone(self);
+        let begin = if request.claim.is_contended {
+            Begin::InOrder
+        } else {
+            Begin::Here
+        };
         let task = async move {
-            acquirer.record_sent(request.call);
+            if begin == Begin::InOrder {
+                acquirer.record_sent(request.call);
+            }
             // If a shutdown drops the acquire, the backend releases whatever it locked.
             let reply = tokio::select! {
                 biased;
@@ -41,7 +49,7 @@ impl Acquirer {
             Some((reply, acquirer.clock().now()))
         };
         self.active_leases
-            .start(is_contended, task.with_current_subscriber())
+            .start(begin, task.with_current_subscriber())
             .join()
             .await?
     }

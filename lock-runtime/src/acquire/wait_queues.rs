@@ -187,6 +187,7 @@ impl Queues {
         // Only a plain exclusive call creates a queue at once. Other calls may succeed
         // concurrently, so they join an existing queue, but create one only after a refusal.
         let creates_queue = claim.is_plain() && !options.accepts_result;
+        // Of equal lengths, the last name wins, whatever its hash is.
         let longest = lengths
             .max_by(|one, other| (one.0, &one.1.lock).cmp(&(other.0, &other.1.lock)))
             .filter(|(len, _)| *len > 0 || creates_queue);

@@ -29,7 +29,7 @@ pub(super) struct WaiterClaim {
 enum RequestState {
     /// The call has made no request with this claim.
     None,
-    /// The request waits for the background thread.
+    /// The request is for a contended lock, and waits for the background thread.
     Spawned,
     /// The request has begun. After the reply, the claim is stored or replaced.
     Sent,
@@ -62,13 +62,17 @@ impl WaiterClaim {
 
     /// Returns the claim to send. `is_contended` says that others want the lock too.
     pub(super) fn begin_request(&mut self, is_contended: bool) -> Claim {
-        self.request = RequestState::Spawned;
         self.claim.is_contended |= is_contended;
+        self.request = if self.claim.is_contended {
+            RequestState::Spawned
+        } else {
+            RequestState::Sent
+        };
         self.claim.value.stamp();
         self.claim.clone()
     }
 
-    /// Called when the request begins.
+    /// Called when a spawned request begins.
     pub(super) fn record_sent(&mut self) {
         self.request = RequestState::Sent;
     }

@@ -254,7 +254,7 @@ impl ReleaseRetries {
 
     /// Records that the claim with this owner token is released, although the release may not have
     /// reached the server yet. See [`is_released`](Self::is_released).
-    pub(super) fn record_released(&self, token: Uuid) {
+    pub(crate) fn record_released(&self, token: Uuid) {
         let mut released = self.0.released_tokens.lock();
         // The locks of a multi-key claim are released one after the other, with the same token.
         if released.front() != Some(&token) {

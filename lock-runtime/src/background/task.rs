@@ -68,7 +68,7 @@ fn spawn<T: Send + 'static>(runtime: &Handle, request: Request<T>, sender: onesh
     runtime.spawn(async move { drop(sender.send(request.await)) });
 }
 
-/// The waker of a first poll. To spawn the request any earlier would wake the runtime's thread for
+/// Spawns a request when it is first woken. To spawn it at once would wake the runtime's thread for
 /// nothing.
 struct SpawnOnWake<T> {
     runtime: Handle,

@@ -12,6 +12,8 @@ use crate::sync::Mutex;
 
 /// An empty timer frees its memory if its capacity exceeds this.
 const KEPT_CAPACITY: usize = 1_024;
+/// Limits how long one sort holds the mutex.
+const MAX_UNSORTED: usize = 1_024;
 
 /// A set of values, each with a time at which it is due. A value is a lease or the waker of a task.
 pub(crate) struct Timer<T> {
@@ -24,7 +26,7 @@ pub(crate) struct Timer<T> {
 
 struct TimerState<T> {
     entries: Slab<Entry<T>>,
-    /// The scheduled entries, ordered by due time.
+    /// The scheduled entries except the `unsorted` ones, ordered by due time.
     times: BTreeSet<(BootInstant, TimerKey)>,
     /// New entries. They join `times` only when the driver looks, and most are removed by then.
     unsorted: Vec<TimerKey>,
@@ -82,7 +84,7 @@ impl<T: Clone> Timer<T> {
         let value = make(key);
         state.entries.insert(Entry { id: key.id, at, value });
         state.unsorted.push(key);
-        if state.unsorted.len() == KEPT_CAPACITY {
+        if state.unsorted.len() == MAX_UNSORTED {
             state.sort();
         }
         self.wake_if_earlier(&mut state, at);

@@ -30,13 +30,23 @@ pub(crate) struct ActiveLeases {
     pub(super) waiters: Arc<dyn Waiters>,
 }
 
+/// Where a request is polled first. The in-memory backend runs each one at once, and so in order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Begin {
+    /// On this thread, which saves a thread switch.
+    Here,
+    /// On the background thread. The requests of a lock with waiters need that, to stay in order: a
+    /// release, and then its successor's acquire or withdrawal.
+    InOrder,
+}
+
 /// The calls of this process that wait for a lock.
 pub(crate) trait Waiters: Send + Sync {
     /// Hands the lease off to the next waiter. Returns false if it must be released on the server.
     fn hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget) -> bool;
 
     /// Returns true if a call is in a queue for one of `keys`.
-    fn wait_for(&self, keys: &Keys) -> bool;
+    fn has_queue_for(&self, keys: &Keys) -> bool;
 
     /// Leaves the place of a call that was dropped during its body to a new call.
     fn vacate(&self, lease: &LeaseInner);
@@ -72,12 +82,9 @@ impl ActiveLeases {
     }
 
     /// Starts a request, which no caller can delay from then on. A shutdown waits for it.
-    ///
-    /// The requests for a contended lock all begin on the background thread, which keeps them in
-    /// order: a release, then its successor's acquire, or that waiter's withdrawal.
     pub(crate) fn start<T: Send + 'static>(
         &self,
-        is_contended: bool,
+        begin: Begin,
         request: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
         let (runtime, mut request) = (
@@ -87,7 +94,7 @@ impl ActiveLeases {
         if self.context.capabilities.is_in_process {
             let output = unconstrained(&mut request).now_or_never();
             output.map_or_else(|| Task::spawn(runtime, request), Task::Done)
-        } else if is_contended || self.background.is_stopped() {
+        } else if begin == Begin::InOrder || self.background.is_stopped() {
             Task::spawn(runtime, request)
         } else {
             Task::begin_here(runtime, request)

@@ -16,7 +16,7 @@ use crate::background::thread_exit;
 use crate::context::warnings::Warning;
 use crate::error::LostReason;
 use crate::key::Keys;
-use crate::lease::active_leases::ActiveLeases;
+use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::renewal::explain_loss;
 use crate::lease::state::LeaseInner;
 use crate::options::Caller;
@@ -132,8 +132,10 @@ fn start(
     lost: Option<LostReason>,
     until: Until,
 ) -> PendingRelease {
+    let has_waiters = leases.context.capabilities.is_in_process || leases.waiters.has_queue_for(&lease.claim.keys);
+    let begin = if has_waiters { Begin::InOrder } else { Begin::Here };
     #[cfg(feature = "once")]
-    if let Some(task) = start_with_result(leases, lease, lost) {
+    if let Some(task) = start_with_result(leases, lease, lost, begin) {
         return PendingRelease::until_answered(task);
     }
     let keys = lease.claim.keys.all().iter().filter(|_| until == Until::Written);
@@ -143,9 +145,9 @@ fn start(
         &lease.claim.keys,
     );
     let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
-    let task = start_for(leases, keys, false, async move {
+    let task = start_for(leases, keys, begin, async move {
         let _in_flight = in_flight;
-        release(&owned.0, &owned.1, lost, &owned.2).await
+        release(&owned.0, &owned.1, lost, begin, &owned.2).await
     });
     PendingRelease { task, written }
 }
@@ -154,24 +156,24 @@ fn start(
 pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
     let (owned, keys) = (Arc::clone(leases), claim.keys.clone());
     // The backend retries a release that fails.
-    let release = async move { drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl, &[]).await) };
-    drop(start_for(leases, &keys, true, release));
+    let release =
+        async move { drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, &[]).await) };
+    drop(start_for(leases, &keys, Begin::InOrder, release));
 }
 
-/// Starts `release`, and registers it so that later calls for `keys` can wait for it. This thread
-/// also waits for it at exit, because the background thread dies with the process.
+/// Starts `release`, and registers it so that later calls for `keys` know of it. This thread
+/// waits for it at exit, because the background thread dies with the process.
 fn start_for<T: Send + 'static>(
     leases: &ActiveLeases,
     keys: &Keys,
-    is_waiter: bool,
+    begin: Begin,
     release: impl Future<Output = T> + Send + 'static,
 ) -> Task<T> {
     if leases.context.capabilities.is_in_process {
-        return leases.start(false, release);
+        return leases.start(begin, release);
     }
     let guards = (leases.releases.begin(keys), thread_exit::begin_release());
-    let is_contended = is_waiter || leases.waiters.wait_for(keys);
-    leases.start(is_contended, release.inspect(move |_| drop(guards)))
+    leases.start(begin, release.inspect(move |_| drop(guards)))
 }
 
 /// Starts a release that also caches the body's result. Returns `None` if there is no result.
@@ -180,6 +182,7 @@ fn start_with_result(
     leases: &Arc<ActiveLeases>,
     lease: &Arc<LeaseInner>,
     lost: Option<LostReason>,
+    begin: Begin,
 ) -> Option<Task<ReleaseOutcome>> {
     let result = lease.result.get()?.get()?;
     let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
@@ -188,7 +191,7 @@ fn start_with_result(
     let held = lease.context.held_leases.token();
     let storing = Storing::begin(leases, lease);
     let (keys, owned, lease) = (&lease.claim.keys, Arc::clone(leases), Arc::clone(lease));
-    Some(start_for(leases, keys, false, async move {
+    Some(start_for(leases, keys, begin, async move {
         // A release with a result names no successor, because most waiters only need the result. A
         // waiter without `once` gets its position from its own request.
         drop(owned.waiters.wake(&lease.claim, lease.clock.now()));
@@ -199,7 +202,7 @@ fn start_with_result(
             claim.is_contended = true;
             // The reply cannot show a loss, because an unanswered attempt may have released the
             // lock. The backend retries a release that fails.
-            drop(release_each(&owned, &claim, lease.after_release(), lease.options.ttl, &[]).await);
+            drop(release_each(&owned, &claim, lease.after_release(), lease.options.ttl, begin, &[]).await);
         }
         drop((held, in_flight));
         lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost)
@@ -255,7 +258,7 @@ pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> O
     Some(PendingRelease::until_answered(start_for(
         leases,
         keys,
-        false,
+        Begin::Here,
         async move {
             let is_stored = store_result(&lease, &result, false, &background).await;
             // The release must not store the result again: it may have been deleted by then.
@@ -329,11 +332,12 @@ async fn release(
     leases: &ActiveLeases,
     lease: &Arc<LeaseInner>,
     lost: Option<LostReason>,
+    begin: Begin,
     written: &[Arc<Notify>],
 ) -> ReleaseOutcome {
     let mut claim = lease.claim.clone();
     claim.is_contended |= lease.options.is_leader || lease.held_until_release() >= LONG_HOLD;
-    let reply = release_each(leases, &claim, lease.after_release(), lease.options.ttl, written).await;
+    let reply = release_each(leases, &claim, lease.after_release(), lease.options.ttl, begin, written).await;
     let found = match reply {
         Ok(Released::Done | Released::Unconfirmed) => {
             return lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost);
@@ -364,13 +368,16 @@ async fn release_each(
     claim: &Claim,
     after: AfterRelease,
     ttl: Duration,
+    begin: Begin,
     written: &[Arc<Notify>],
 ) -> BackendResult<Released> {
     let (backend, now) = (&leases.context.backend, leases.background.clock.now());
     let release = |(index, part)| {
+        // A waiter that came after `begin` was chosen counts like one of another process.
+        let has_waiters = begin == Begin::InOrder;
         let release = Release {
             after,
-            successor: leases.waiters.wake(part, now),
+            successor: has_waiters.then(|| leases.waiters.wake(part, now)).flatten(),
             written: written.get(index).cloned(),
         };
         backend.release(part, release, ttl)

@@ -1,7 +1,7 @@
 //! Tracks the releases that are in flight, by key.
 //!
 //! An acquire can overtake a release, for example on another connection. It is then refused by a
-//! lock that this manager is already releasing, so it waits for that release and tries again.
+//! lock that this manager is already releasing, so it asks again until that release has ended.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -99,8 +99,7 @@ pub enum Kind {
     Jump(usize, i64),
 }
 
-/// Each version takes a different code path in the library. The first two have a conditional
-/// delete. Redis 7.0 needs a script to release, and 6.2 also needs one to acquire.
+/// Redis 6.2 needs a script to acquire a free lock. The others differ in their errors and replies.
 const VERSIONS: [Version; 4] = [
     Version::VALKEY_9_1,
     Version::REDIS_8_6,

@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
 use lock_tests::common::{
     BELOW_DEFAULT_WAIT, Gate, LONG, can_acquire, free_soon, held, ms, runtime, soon, threaded_runtime,
@@ -148,6 +149,19 @@ async fn cancelled_or_panicking_body_frees_lock_within_milliseconds() {
     let start = tokio::time::Instant::now();
     cancel_and_panic(Fixture::memory().await).await;
     assert!(start.elapsed() <= ms(10), "after {:?}", start.elapsed());
+}
+
+/// The second request races with the cleanup of the first, on the background thread.
+#[tokio::test]
+async fn cancelled_request_does_not_refuse_next_call() {
+    each_backend(async |fixture| {
+        for round in 0..300 {
+            let call = || fixture.manager().lock(format!("job:{round}")).try_acquire();
+            drop(call().now_or_never());
+            assert!(call().await.unwrap().is_some(), "round {round}");
+        }
+    })
+    .await;
 }
 
 /// Acquires a guard whose ttl outlasts every deadline of these tests.

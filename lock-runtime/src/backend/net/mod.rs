@@ -10,6 +10,5 @@ pub(crate) mod socket;
 pub(crate) mod stream;
 pub(crate) mod tls;
 pub(crate) mod url;
-#[cfg(any(feature = "redis", feature = "postgres"))]
 #[cfg(feature = "postgres")]
 pub(crate) mod writes;

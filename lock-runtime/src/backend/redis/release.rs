@@ -39,7 +39,7 @@ impl Server for RedisBackend {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
         let written = release.written.filter(|_| self.has_one_connection());
         // The batch only deletes a lock without a waiter's mark. But a claim that has waited may
-        // have waiters behind it that have set none.
+        // have waiters behind it that have set no mark. A reply of -1 says to repeat it alone.
         if claim.value.mode == LockMode::Exclusive
             && release.after == AfterRelease::Nothing
             && !claim.is_contended

@@ -93,7 +93,7 @@ pub(super) fn collections() -> Vec<Case> {
     ]
 }
 
-/// The commands of an acquire and a release without a script.
+/// The commands of an acquire without a script.
 pub(super) fn locks() -> Vec<Case> {
     vec![
         Case::new(

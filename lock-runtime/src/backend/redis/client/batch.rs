@@ -29,6 +29,7 @@ pub(crate) enum Operation<'a> {
     },
     /// One part of a script call. The script gets the `keys` of all parts, `last_key`, and the
     /// `argument` of all parts. It returns an array with a reply for each part, or one for all.
+    /// All parts on a connection must have the same script, and the same number of keys.
     Merged {
         script: &'static LuaScript,
         keys: &'a [&'a str],
@@ -236,7 +237,8 @@ impl Encoded {
     }
 
     fn move_to(&mut self, out: &mut Vec<u8>) {
-        move_bytes(&mut self.bytes, out);
+        out.append(&mut self.bytes);
+        self.bytes.shrink_to(KEPT_BYTES);
         self.count = 0;
     }
 }
@@ -257,11 +259,6 @@ fn words(out: &mut Vec<u8>, words: &[&str]) {
 
 /// A buffer keeps this much of its capacity after a large request.
 pub(super) const KEPT_BYTES: usize = 64 * 1_024;
-
-pub(super) fn move_bytes(from: &mut Vec<u8>, to: &mut Vec<u8>) {
-    to.append(from);
-    from.shrink_to(KEPT_BYTES);
-}
 
 pub(crate) fn command(words: impl redis::ToRedisArgs) -> Cmd {
     let mut command = Cmd::with_capacity(7, 256);

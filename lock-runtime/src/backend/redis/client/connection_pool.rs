@@ -1,4 +1,4 @@
-//! The connection to one server. It runs on the background thread, and is replaced when it breaks.
+//! The connection to one server. It is replaced when it breaks.
 //!
 //! When replies stop, a second connection probes the server. If only the probe gets a reply, the
 //! first connection is dead: its requests fail, and their callers retry. Otherwise the server may

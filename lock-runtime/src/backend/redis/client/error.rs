@@ -139,8 +139,7 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
     let Some(code) = code(error) else {
         return match error.kind() {
             ErrorKind::InvalidClientConfig => (Permanent, No, "the connection settings are invalid"),
-            // The outcome is unknown: the `redis` crate returns the same error whether or not the
-            // command was sent.
+            // The outcome is unknown: the error is the same whether or not the command was sent.
             _ => (Transient, Unknown, "the connection to the Redis server broke"),
         };
     };

@@ -21,7 +21,7 @@ use redis::{AsyncConnectionConfig, Cmd, Pipeline, RedisConnectionInfo, RedisErro
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, oneshot};
 
-use super::batch::{Batch, KEPT_BYTES, Operation, PendingReplies, Replies, move_bytes};
+use super::batch::{Batch, KEPT_BYTES, Operation, PendingReplies, Replies};
 use crate::backend::net::stream::Stream;
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::boxed;
@@ -54,6 +54,8 @@ struct Shared {
 struct Socket {
     stream: Option<Box<dyn Stream>>,
     output: Output,
+    /// How many bytes of `output` have been written.
+    position: usize,
 }
 
 #[derive(Default)]
@@ -70,6 +72,7 @@ struct Queue {
     output: Output,
     /// The finished batches without a reply, with their times.
     pending: VecDeque<(PendingReplies, BootInstant)>,
+    /// The number of operations in `batch` and `pending`.
     operations: usize,
 }
 
@@ -87,6 +90,7 @@ impl Multiplexer {
         });
         shared.socket.lock().stream = Some(stream);
         let stream = SharedStream(Arc::clone(&shared));
+        // This only logs in. The stream stays in `shared`.
         drop(MultiplexedConnection::new_with_config(login, stream, AsyncConnectionConfig::new()).await?);
         tokio::spawn(boxed(Driver(Arc::clone(&shared)).run()));
         Ok(Self(Arc::new(Owner(shared))))
@@ -113,6 +117,7 @@ impl Multiplexer {
             queue.operations += 1;
             queue.operations <= QUIET_OPERATIONS
         });
+        // A write that is blocked replaces the driver's waker, so the driver must poll again.
         let mut without_waker = Context::from_waker(Waker::noop());
         if !is_quiet || !matches!(shared.poll_write(&mut without_waker), Poll::Ready(Ok(()))) {
             shared.driver.wake();
@@ -160,26 +165,19 @@ impl Shared {
 
     /// Writes all requests so far.
     fn poll_write(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut socket = self.socket.lock();
-        let Socket { stream, output } = &mut *socket;
-        if let Ok(queue) = &mut *self.queue.lock() {
-            self.finish_batch(queue);
-            move_bytes(&mut queue.output.bytes, &mut output.bytes);
-            output.written.append(&mut queue.output.written);
-        }
-        let mut stream = open(stream)?;
-        while !output.bytes.is_empty() {
-            match ready!(stream.as_mut().poll_write(context, &output.bytes))? {
-                0 => return Poll::Ready(Err(closed())),
-                count => drop(output.bytes.drain(..count)),
+        let (mut socket, mut written) = (self.socket.lock(), Vec::new());
+        let mut write = || {
+            ready!(socket.poll_drain(context, &mut written))?;
+            if let Ok(queue) = &mut *self.queue.lock() {
+                self.finish_batch(queue);
+                std::mem::swap(&mut queue.output, &mut socket.output);
             }
-        }
-        output.bytes.shrink_to(KEPT_BYTES);
-        ready!(stream.poll_flush(context))?;
-        let written = std::mem::take(&mut output.written);
+            socket.poll_drain(context, &mut written)
+        };
+        let result = write();
         drop(socket);
         written.iter().for_each(|written| written.notify_one());
-        Poll::Ready(Ok(()))
+        result
     }
 
     /// Closes the socket, and fails all requests.
@@ -189,6 +187,25 @@ impl Shared {
         let unanswered = queue.is_ok().then(|| std::mem::replace(&mut *queue, Err(error)));
         // Wake the callers only after unlocking, because a waker can run arbitrary code.
         drop((queue, socket, unanswered));
+    }
+}
+
+impl Socket {
+    /// Writes the rest of `output`, and then moves those who wait for that to `written`.
+    fn poll_drain(&mut self, context: &mut Context<'_>, written: &mut Vec<Arc<Notify>>) -> Poll<io::Result<()>> {
+        let (mut stream, bytes) = (unless_closed(&mut self.stream)?, &mut self.output.bytes);
+        while self.position < bytes.len() {
+            match ready!(stream.as_mut().poll_write(context, &bytes[self.position..]))? {
+                0 => return Poll::Ready(Err(closed())),
+                count => self.position += count,
+            }
+        }
+        ready!(stream.poll_flush(context))?;
+        self.position = 0;
+        bytes.clear();
+        bytes.shrink_to(KEPT_BYTES);
+        written.append(&mut self.output.written);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -207,7 +224,7 @@ impl Driver {
             if !is_closing {
                 return Poll::Pending;
             }
-            open(&mut shared.socket.lock().stream)?
+            unless_closed(&mut shared.socket.lock().stream)?
                 .poll_shutdown(context)
                 .map_err(RedisError::from)
         });
@@ -234,8 +251,8 @@ impl Driver {
             }
             if let Some((pending, sent)) = batch.take_if(|(pending, _)| pending.count == replies.len()) {
                 if pending.has_merged_call {
-                    let has_run = matches!(replies.first(), Some(Value::Int(_) | Value::Array(_)));
-                    shared.is_script_cached.store(has_run, Ordering::Relaxed);
+                    let is_unknown = matches!(replies.first(), Some(Value::ServerError(it)) if it.code() == "NOSCRIPT");
+                    shared.is_script_cached.store(!is_unknown, Ordering::Relaxed);
                 }
                 shared.answered.fetch_add(1, Ordering::Relaxed);
                 pending.deliver(&mut replies, shared.clock.now().since(sent));
@@ -263,7 +280,7 @@ fn closed() -> io::Error {
     io::ErrorKind::BrokenPipe.into()
 }
 
-fn open(stream: &mut Option<Box<dyn Stream>>) -> io::Result<Pin<&mut Box<dyn Stream>>> {
+fn unless_closed(stream: &mut Option<Box<dyn Stream>>) -> io::Result<Pin<&mut Box<dyn Stream>>> {
     stream.as_mut().map(Pin::new).ok_or_else(closed)
 }
 
@@ -272,21 +289,21 @@ struct SharedStream(Arc<Shared>);
 
 impl AsyncRead for SharedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        open(&mut self.0.socket.lock().stream)?.poll_read(cx, buffer)
+        unless_closed(&mut self.0.socket.lock().stream)?.poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for SharedStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        open(&mut self.0.socket.lock().stream)?.poll_write(cx, bytes)
+        unless_closed(&mut self.0.socket.lock().stream)?.poll_write(cx, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        open(&mut self.0.socket.lock().stream)?.poll_flush(cx)
+        unless_closed(&mut self.0.socket.lock().stream)?.poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        open(&mut self.0.socket.lock().stream)?.poll_shutdown(cx)
+        unless_closed(&mut self.0.socket.lock().stream)?.poll_shutdown(cx)
     }
 }
 

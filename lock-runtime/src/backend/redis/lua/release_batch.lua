@@ -1,5 +1,6 @@
--- Releases the locks that `shortcuts/release_batch.lua` has kept. Returns the reply of `release` for
--- each lock, or -1 if that has failed. The client then repeats it alone, and gets the error.
+-- Continues `shortcuts/release_batch.lua`, with its locals, and releases the locks that it has not
+-- deleted. Returns the reply of `release` for each lock, or -1 if that has failed. The client then
+-- repeats it alone, and gets the error.
 local replies = {}
 for i, value in ipairs(ARGV) do
   local reply = 1

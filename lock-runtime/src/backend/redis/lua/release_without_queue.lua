@@ -1,4 +1,4 @@
--- Like release.lua, but without the wait queue. If `channel` is empty, nobody is notified.
+-- Like lib/release.lua, but without the wait queue. If `channel` is empty, nobody is notified.
 local lock = KEYS[1]
 local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
 
