@@ -7,7 +7,7 @@ use lock_runtime::store::StoreError;
 use sqlx::mysql::{MySqlConnectOptions, MySqlQueryResult, MySqlRow};
 use sqlx::{AssertSqlSafe, ConnectOptions, Connection as _, Either, Executor, MySqlConnection};
 
-use crate::error::{USE_PRIMARY, USE_ROW_FORMAT, USE_TLS, explain};
+use crate::error::{USE_ROW_FORMAT, USE_TLS, explain, read_only};
 use crate::sql::column;
 
 /// - `READ COMMITTED` takes no gap locks, which would block neighbouring keys.
@@ -22,11 +22,12 @@ const SET_UP: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;
         sql_safe_updates = 0, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 3600;
     SHOW VARIABLES WHERE Variable_name IN ('read_only', 'innodb_read_only', 'log_bin', 'binlog_format', 'wsrep_on',
         'group_replication_group_name', 'group_replication_single_primary_mode', 'innodb_flush_log_at_trx_commit',
-        'max_allowed_packet', 'version')";
+        'max_allowed_packet', 'version');
+    SELECT 'id', CONNECTION_ID()";
 
 pub(crate) struct Connection {
     inner: MySqlConnection,
-    /// The server's variables at the time of the login.
+    /// The server's variables at the time of the login, and the session's `id`.
     variables: HashMap<String, String>,
 }
 
@@ -60,7 +61,7 @@ impl Connection {
         }
         // An administrator may write despite `read_only`, and would get locks on a replica.
         if self.is_on("read_only") || self.is_on("innodb_read_only") {
-            return Err(StoreError::new(format!("MySQL is read-only; {USE_PRIMARY}")));
+            return Err(read_only());
         }
         if self.is_on("log_bin") && self.variable("binlog_format") == "STATEMENT" {
             return Err(StoreError::permanent(format!(
@@ -88,6 +89,21 @@ impl Connection {
             }
         }
         Ok(())
+    }
+
+    /// Returns the id of the session in the server's process list.
+    pub(crate) fn id(&self) -> u64 {
+        self.variable("id").parse().unwrap_or_default()
+    }
+
+    /// Returns the ids of the other sessions that run a statement. Any user may see its own.
+    pub(crate) async fn busy_sessions(&mut self) -> Result<Vec<u64>, StoreError> {
+        let mut busy = Vec::new();
+        for row in self.run("SHOW PROCESSLIST".to_owned()).await.map_err(explain)? {
+            let (id, command) = (column::<u64>(&row, 0)?, column::<&str>(&row, 4)?);
+            busy.extend((command != "Sleep" && id != self.id()).then_some(id));
+        }
+        Ok(busy)
     }
 
     /// Returns the length of the longest message. A longer one makes the server hang up.

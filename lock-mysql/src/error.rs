@@ -11,9 +11,10 @@ pub(crate) const LOCK_WAIT_TIMEOUT: u16 = 1205;
 pub(crate) const DEADLOCK: u16 = 1213;
 pub(crate) const LOCK_NOWAIT: u16 = 3572;
 
-pub(crate) const USE_PRIMARY: &str = "connect to the primary, which accepts writes";
+const USE_PRIMARY: &str = "connect to the primary, which accepts writes";
 pub(crate) const USE_ROW_FORMAT: &str = "set `binlog_format` to ROW or MIXED";
 pub(crate) const USE_TLS: &str = "enable the feature `tls-ring` or `tls-aws-lc-rs` of lock-mysql";
+const USE_PASSWORD: &str = "let the user log in with `caching_sha2_password` or `mysql_native_password`";
 
 /// Returns the number of an error that the server has sent.
 pub(crate) fn number(error: &Error) -> Option<u16> {
@@ -33,6 +34,10 @@ pub(crate) fn explain(error: Error) -> StoreError {
             "check the user and the password in the URL, the hosts that the user may connect from, and whether the \
              user needs TLS",
         ),
+        (Some(1820 | 1862 | 3118 | 4151), _) => permanent("unlock the user, or renew its password"),
+        (Some(1251 | 1524), _) => permanent(USE_PASSWORD),
+        (_, Error::Protocol(text)) if text.contains("authentication plugin") => permanent(USE_PASSWORD),
+        (Some(4501), _) => permanent("connect to MySQL Router's read-write port, not to the one that splits reads"),
         (Some(1044 | 1049), _) => permanent("check the database in the URL, create it, and grant the user access"),
         (Some(1142 | 1143 | NO_SUCH_TABLE), _) => permanent(
             "run `lock_mysql::SCHEMA` (the file lock-mysql/src/schema.sql) as a user who may create tables, and \
@@ -42,6 +47,8 @@ pub(crate) fn explain(error: Error) -> StoreError {
         (Some(1665), _) => permanent(USE_ROW_FORMAT),
         // A failover ends this state.
         (Some(1290 | 1792 | 1836), _) => transient(USE_PRIMARY),
+        // See `CLOCK`.
+        (Some(1690), _) => read_only(),
         (Some(1040 | 1203 | 1226), _) => transient("allow 16 connections for each process that uses locks"),
         (Some(LOCK_WAIT_TIMEOUT), _) => transient("end the transaction or backup that blocks the lock tables"),
         (Some(3159), _) | (_, Error::Tls(_) | Error::Configuration(_)) => permanent(&format!(
@@ -56,4 +63,8 @@ pub(crate) fn explain(error: Error) -> StoreError {
 
 pub(crate) fn no_reply() -> StoreError {
     StoreError::new("MySQL did not reply; check the server's health, the network, and the host and port in the URL")
+}
+
+pub(crate) fn read_only() -> StoreError {
+    StoreError::new(format!("MySQL is read-only; {USE_PRIMARY}"))
 }

@@ -8,6 +8,9 @@
 //! So a *probe* comes first, which fails at once if the row is locked. The write then waits on one
 //! of the connections that are set aside for that.
 //!
+//! A silent connection is dropped. But a session whose commit has stalled outlives its connection,
+//! so it still counts, until a new login finds that the server no longer has it.
+//!
 //! A statement that may have run is never sent again. The manager retries it, and then knows that
 //! the first attempt may have taken effect.
 
@@ -19,78 +22,116 @@ use std::time::{Duration, Instant};
 use futures_util::TryStreamExt;
 use lock_runtime::store::StoreError;
 use sqlx::Either;
-use sqlx::mysql::{MySqlConnectOptions, MySqlQueryResult, MySqlRow};
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::timeout;
+use sqlx::mysql::{MySqlConnectOptions, MySqlRow};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{sleep, timeout};
 
 use crate::connection::Connection;
 use crate::error::{DEADLOCK, LOCK_NOWAIT, LOCK_WAIT_TIMEOUT, explain, no_reply, number};
 use crate::sql::LOCKS;
 
-/// The connections for each [`Class`]. The sweep has the sixteenth.
-const CONNECTIONS: [usize; 3] = [4, 8, 3];
-/// The statements of a message run one after the other, so this limits the delay of the last one.
-const MAX_STATEMENTS: usize = 32;
+/// The sixteenth session is for the login that looks for stalled ones.
+const SESSIONS: usize = 15;
+/// The most connections that each [`Class`] uses at a time.
+const SHARES: [usize; 4] = [4, 8, 3, 1];
+/// The requests of a message run one after the other, so this limits the delay of the last one.
+const MAX_REQUESTS: usize = 32;
 /// A connection that is silent for this long counts as dead.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The same for the probe of a renewal, which waits for no row and no disk. Its lease needs a new
 /// connection before it expires.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for the sweep, which reads a whole table.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause after a login has failed.
+const LOGIN_DELAY: Duration = Duration::from_millis(100);
 /// Firewalls and load balancers silently drop connections that are idle, often after a minute.
 const MAX_IDLE: Duration = Duration::from_secs(50);
 
 pub(crate) struct Pool {
     options: MySqlConnectOptions,
     /// One queue for each [`Class`].
-    queues: [Queue; 3],
-    /// The unused connections with the time of their last use, the most recent one last.
-    idle: Mutex<Vec<(Connection, Instant)>>,
+    queues: [Queue; 4],
+    sessions: Arc<Semaphore>,
+    /// The permit for the sixteenth session.
+    spare: Arc<Semaphore>,
+    /// The unused sessions with the time of their last use, the most recent one last.
+    idle: Mutex<Vec<(Session, Instant)>>,
+    /// The ids of the sessions that were running a statement when their connections were dropped.
+    abandoned: Mutex<Vec<(u64, OwnedSemaphorePermit)>>,
 }
 
-/// Each class has its own share of the connections, so that no burst of calls delays a renewal.
+/// Each class has its own share of the connections, so that no burst of calls delays a renewal. If
+/// the server allows fewer, an earlier class goes first.
 #[derive(Clone, Copy)]
 pub(crate) enum Class {
     Renewal,
     Other,
     /// A write whose row was locked.
     Blocked,
+    Sweep,
 }
 
+/// The reply to the statements of one request.
+#[derive(Default)]
 pub(crate) struct Reply {
     pub(crate) rows: Vec<MySqlRow>,
-    pub(crate) result: MySqlQueryResult,
+    /// The number of affected rows, for each statement.
+    pub(crate) affected: Vec<u64>,
+}
+
+struct Session {
+    connection: Connection,
+    permit: OwnedSemaphorePermit,
 }
 
 struct Queue {
     /// The requests that are not sent yet, the oldest first.
     requests: Mutex<VecDeque<Request>>,
-    /// A task needs a permit to use or open a connection.
-    permits: Semaphore,
+    /// A task needs a permit to use a connection.
+    share: Arc<Semaphore>,
+    /// One login at a time.
+    login: Arc<Semaphore>,
 }
 
 struct Request {
-    statement: String,
-    /// True if `statement` begins with a probe whose reply has not arrived.
+    text: String,
+    /// The number of statements in `text`, without the probe.
+    statements: usize,
+    /// True if `text` begins with a probe whose reply has not arrived.
     is_probing: bool,
     /// `None` says that the row is locked. A drop says that the outcome is unknown.
     reply: oneshot::Sender<Result<Option<Reply>, StoreError>>,
 }
 
+/// The state of a connection after a message.
+enum Health {
+    Usable,
+    /// The server has refused a statement, perhaps because it is no longer the primary.
+    Refused,
+    Unanswered,
+}
+
 impl Pool {
     pub(crate) fn new(options: MySqlConnectOptions) -> Arc<Self> {
+        let permits = |count| Arc::new(Semaphore::new(count));
         Arc::new(Self {
             options,
-            queues: CONNECTIONS.map(|count| Queue {
+            queues: SHARES.map(|count| Queue {
                 requests: Mutex::default(),
-                permits: Semaphore::new(count),
+                share: permits(count),
+                login: permits(1),
             }),
+            sessions: permits(SESSIONS),
+            spare: permits(1),
             idle: Mutex::default(),
+            abandoned: Mutex::default(),
         })
     }
 
-    /// Runs exactly one statement. If the future is dropped, the statement may still run.
-    pub(crate) async fn send(self: &Arc<Self>, class: Class, statement: String) -> Result<Reply, StoreError> {
-        self.request(class, None, statement).await?.ok_or_else(no_reply)
+    /// Runs the statements in one round trip. If the future is dropped, they may still run.
+    pub(crate) async fn send(self: &Arc<Self>, class: Class, statements: &[String]) -> Result<Reply, StoreError> {
+        self.request(class, None, statements).await?.ok_or_else(no_reply)
     }
 
     /// Like [`send`](Self::send), for a write to the row of a lock. `key` is a literal.
@@ -98,12 +139,12 @@ impl Pool {
         self: &Arc<Self>,
         class: Class,
         key: &str,
-        statement: String,
+        statements: &[String],
     ) -> Result<Reply, StoreError> {
         let probe = format!("SELECT 1 FROM {LOCKS} WHERE name = {key} FOR UPDATE NOWAIT;");
-        match self.request(class, Some(probe), statement.clone()).await? {
+        match self.request(class, Some(probe), statements).await? {
             Some(reply) => Ok(reply),
-            None => self.send(Class::Blocked, statement).await,
+            None => self.send(Class::Blocked, statements).await,
         }
     }
 
@@ -111,69 +152,150 @@ impl Pool {
         self: &Arc<Self>,
         class: Class,
         probe: Option<String>,
-        statement: String,
+        statements: &[String],
     ) -> Result<Option<Reply>, StoreError> {
         let (reply, receiver) = oneshot::channel();
-        let request = Request {
+        lock(&self.queue(class).requests).push_back(Request {
             is_probing: probe.is_some(),
-            statement: probe.unwrap_or_default() + &statement,
+            text: probe.unwrap_or_default() + &statements.join(";"),
+            statements: statements.len(),
             reply,
-        };
-        lock(&self.queues[class as usize].requests).push_back(request);
-        // A task does the work, so that a dropped caller does not affect the others in its message.
-        tokio::spawn(Arc::clone(self).serve(class));
+        });
+        // In a task, so that concurrent requests are spread evenly over the connections.
+        let pool = Arc::clone(self);
+        tokio::spawn(async move { pool.dispatch() });
         receiver.await.map_err(|_| no_reply())?
     }
 
-    /// Sends requests until the queue is empty.
-    async fn serve(self: Arc<Self>, class: Class) {
-        let queue = &self.queues[class as usize];
-        while !lock(&queue.requests).is_empty() {
-            // Without a permit, there is a task that has one. It looks at the queue again after it
-            // has returned its permit.
-            let Ok(_permit) = queue.permits.try_acquire() else {
-                return;
-            };
-            // The requests stay in the queue meanwhile, because another connection may become free.
-            match timeout(REPLY_TIMEOUT, self.connection()).await {
-                Ok(Ok(mut connection)) => match queue.send_next(class, &mut connection).await {
-                    Some(()) => lock(&self.idle).push((connection, Instant::now())),
-                    // After a restart or a failover, the others are useless too, and each of them
-                    // would fail another retry.
-                    None => lock(&self.idle).clear(),
-                },
-                Ok(Err(error)) => queue.fail_next(&error),
-                Err(_) => queue.fail_next(&no_reply()),
+    fn queue(&self, class: Class) -> &Queue {
+        &self.queues[class as usize]
+    }
+
+    /// Gives the waiting requests to idle sessions, and logs in if there are too few. Whoever adds
+    /// a request or a session, or returns a permit, calls this afterwards.
+    fn dispatch(self: &Arc<Self>) {
+        let mut idle = lock(&self.idle);
+        for (session, _) in idle.extract_if(.., |(_, used)| used.elapsed() > MAX_IDLE) {
+            tokio::spawn(session.connection.close());
+        }
+        for class in [Class::Renewal, Class::Other, Class::Blocked, Class::Sweep] {
+            let queue = self.queue(class);
+            while queue.has_requests()
+                && let Ok(share) = Arc::clone(&queue.share).try_acquire_owned()
+            {
+                let Some((session, _)) = idle.pop() else {
+                    self.start_login(queue);
+                    break;
+                };
+                // The server can write the commits of different connections to its disk together.
+                let messages = queue.share.available_permits().min(idle.len()) + 1;
+                let requests = queue.take(messages, session.connection.max_message_len());
+                tokio::spawn(Arc::clone(self).serve(class, session, requests, share));
             }
         }
     }
 
-    async fn connection(&self) -> Result<Connection, StoreError> {
-        let is_old = |(_, used): &mut (Connection, Instant)| used.elapsed() > MAX_IDLE;
-        let old: Vec<_> = lock(&self.idle).extract_if(.., is_old).collect();
-        for (connection, _) in old {
-            connection.close().await;
+    async fn serve(
+        self: Arc<Self>,
+        class: Class,
+        mut session: Session,
+        requests: VecDeque<Request>,
+        share: OwnedSemaphorePermit,
+    ) {
+        let health = self.queue(class).send(class, &mut session.connection, requests).await;
+        if let Health::Usable = health {
+            lock(&self.idle).push((session, Instant::now()));
+        } else {
+            // After a restart or a failover, the others are useless too, and each of them would
+            // fail another retry.
+            lock(&self.idle).clear();
+            let Session { connection, permit } = session;
+            lock(&self.abandoned).extend(matches!(health, Health::Unanswered).then_some((connection.id(), permit)));
         }
-        let idle = lock(&self.idle).pop();
-        match idle {
-            Some((connection, _)) => Ok(connection),
-            None => Connection::open(&self.options).await,
+        drop(share);
+        self.dispatch();
+    }
+
+    fn start_login(self: &Arc<Self>, queue: &Queue) {
+        let Ok(login) = Arc::clone(&queue.login).try_acquire_owned() else {
+            return;
+        };
+        let permit = Arc::clone(&self.sessions).try_acquire_owned().ok();
+        let needs_spare = permit.is_none() && !lock(&self.abandoned).is_empty();
+        let spare = needs_spare
+            .then(|| Arc::clone(&self.spare).try_acquire_owned().ok())
+            .flatten();
+        if permit.is_none() && spare.is_none() {
+            return;
+        }
+        let pool = Arc::clone(self);
+        tokio::spawn(async move {
+            let session = timeout(REPLY_TIMEOUT, pool.log_in(permit)).await;
+            match session.unwrap_or_else(|_| Err(no_reply())) {
+                Ok(session) => lock(&pool.idle).push((session, Instant::now())),
+                Err(error) => {
+                    pool.fail_unless_connected(&error);
+                    sleep(LOGIN_DELAY).await;
+                }
+            }
+            drop((login, spare));
+            pool.dispatch();
+        });
+    }
+
+    /// Without a permit, this takes that of an abandoned session that has ended.
+    async fn log_in(&self, permit: Option<OwnedSemaphorePermit>) -> Result<Session, StoreError> {
+        let mut connection = Connection::open(&self.options).await?;
+        if permit.is_none() {
+            let busy = connection.busy_sessions().await?;
+            lock(&self.abandoned).retain(|(id, _)| busy.contains(id));
+        }
+        let Some(permit) = permit.or_else(|| Arc::clone(&self.sessions).try_acquire_owned().ok()) else {
+            connection.close().await;
+            return Err(StoreError::new(
+                "MySQL has not finished earlier statements; check its disk, and its semi-synchronous replicas",
+            ));
+        };
+        Ok(Session { connection, permit })
+    }
+
+    /// After a failed login, the requests wait for any session that is in use or being opened.
+    fn fail_unless_connected(&self, error: &StoreError) {
+        if self.sessions.available_permits() + lock(&self.abandoned).len() < SESSIONS {
+            return;
+        }
+        let copy = if error.is_permanent() {
+            StoreError::permanent
+        } else {
+            StoreError::new
+        };
+        for request in self
+            .queues
+            .iter()
+            .flat_map(|queue| mem::take(&mut *lock(&queue.requests)))
+        {
+            request.answer(Err(copy(error.to_string())));
         }
     }
 }
 
 impl Queue {
-    /// Removes the requests for one message. It leaves a share for each unused permit, because the
-    /// server can write the commits of different connections to its disk together.
-    fn take(&self, max_len: usize) -> VecDeque<Request> {
+    fn has_requests(&self) -> bool {
+        let mut requests = lock(&self.requests);
+        while requests.pop_front_if(|request| request.reply.is_closed()).is_some() {}
+        !requests.is_empty()
+    }
+
+    /// Removes the requests for the first of this many messages.
+    fn take(&self, messages: usize, max_len: usize) -> VecDeque<Request> {
         let mut requests = lock(&self.requests);
         requests.retain(|request| !request.reply.is_closed());
-        let share = requests.len().div_ceil(self.permits.available_permits() + 1);
+        let count = requests.len().div_ceil(messages).min(MAX_REQUESTS);
         let (mut taken, mut len) = (VecDeque::new(), 0);
-        while taken.len() < share.min(MAX_STATEMENTS)
+        while taken.len() < count
             && let Some(request) = requests.pop_front()
         {
-            let own_len = request.statement.len() + 1;
+            let own_len = request.text.len() + 1;
             if own_len > max_len {
                 request.answer(Err(StoreError::permanent(format!(
                     "a statement of {own_len} bytes is too large for MySQL; raise `max_allowed_packet`, or cache a \
@@ -190,57 +312,53 @@ impl Queue {
         taken
     }
 
-    /// Sends one message, and delivers its replies. Returns `None` if the connection is unusable.
-    async fn send_next(&self, class: Class, connection: &mut Connection) -> Option<()> {
-        let mut sent = self.take(connection.max_message_len());
+    /// Sends one message, and delivers its replies.
+    async fn send(&self, class: Class, connection: &mut Connection, mut sent: VecDeque<Request>) -> Health {
         if sent.is_empty() {
-            return Some(());
+            return Health::Usable;
         }
-        let statements: Vec<_> = sent.iter().map(|request| request.statement.as_str()).collect();
-        let (mut replies, mut rows) = (connection.stream(statements.join(";")), Vec::new());
-        let mut limit = match class {
-            Class::Renewal => PROBE_TIMEOUT,
-            Class::Other | Class::Blocked => REPLY_TIMEOUT,
-        };
+        let texts: Vec<_> = sent.iter().map(|request| request.text.as_str()).collect();
+        let (mut results, mut reply) = (connection.stream(texts.join(";")), Reply::default());
         let error = loop {
-            match timeout(mem::replace(&mut limit, REPLY_TIMEOUT), replies.try_next())
-                .await
-                .ok()?
-            {
-                Ok(Some(Either::Right(row))) => rows.push(row),
-                Ok(Some(Either::Left(result))) => {
-                    let rows = mem::take(&mut rows);
-                    if !mem::take(&mut sent.front_mut()?.is_probing) {
-                        sent.pop_front()?.answer(Ok(Some(Reply { rows, result })));
+            let limit = match class {
+                Class::Renewal if sent.front().is_some_and(|first| first.is_probing) => PROBE_TIMEOUT,
+                Class::Sweep => SWEEP_TIMEOUT,
+                _ => REPLY_TIMEOUT,
+            };
+            match (timeout(limit, results.try_next()).await, sent.front_mut()) {
+                (Ok(Ok(Some(Either::Right(row)))), _) => reply.rows.push(row),
+                (Ok(Ok(Some(Either::Left(_)))), Some(first)) if first.is_probing => {
+                    first.is_probing = false;
+                    reply = Reply::default();
+                }
+                (Ok(Ok(Some(Either::Left(result)))), _) => {
+                    reply.affected.push(result.rows_affected());
+                    if let Some(first) = sent.pop_front_if(|first| first.statements == reply.affected.len()) {
+                        first.answer(Ok(Some(mem::take(&mut reply))));
                     }
                 }
-                Ok(None) => return sent.is_empty().then_some(()),
-                Err(error) => break error,
+                (Ok(Ok(None)), None) => return Health::Usable,
+                (Ok(Err(error)), _) => break error,
+                (Ok(Ok(None)) | Err(_), _) => return Health::Unanswered,
             }
         };
         let number = number(&error);
         let is_locked = matches!(number, Some(LOCK_NOWAIT | LOCK_WAIT_TIMEOUT | DEADLOCK));
-        match sent.pop_front()? {
-            request if request.is_probing && is_locked => request.answer(Ok(None)),
-            request => request.answer(Err(explain(error))),
+        if let Some(first) = sent.pop_front() {
+            let reply = if first.is_probing && is_locked {
+                Ok(None)
+            } else {
+                Err(explain(error))
+            };
+            first.answer(reply);
         }
-        if number.is_some() {
-            // The server has skipped the rest of the message.
-            let mut requests = lock(&self.requests);
-            sent.into_iter().rev().for_each(|request| requests.push_front(request));
+        if number.is_none() {
+            return Health::Unanswered;
         }
-        is_locked.then_some(())
-    }
-
-    fn fail_next(&self, error: &StoreError) {
-        let copy = if error.is_permanent() {
-            StoreError::permanent
-        } else {
-            StoreError::new
-        };
-        for request in self.take(usize::MAX) {
-            request.answer(Err(copy(error.to_string())));
-        }
+        // The server has skipped the rest of the message.
+        let mut requests = lock(&self.requests);
+        sent.into_iter().rev().for_each(|request| requests.push_front(request));
+        if is_locked { Health::Usable } else { Health::Refused }
     }
 }
 

@@ -4,9 +4,10 @@
 //! cannot work with the change, also raise `oldest_client` there.
 
 use lock_runtime::store::StoreError;
+use sqlx::mysql::MySqlRow;
 
 use crate::connection::Connection;
-use crate::error::{NO_SUCH_TABLE, explain, number};
+use crate::error::{DEADLOCK, NO_SUCH_TABLE, explain, number};
 use crate::sql::{LOCKS, STATE, VALUES, column};
 
 /// The SQL statements that create the store's tables in the current database. Put them into a
@@ -18,7 +19,7 @@ use crate::sql::{LOCKS, STATE, VALUES, column};
 /// ```
 pub const SCHEMA: &str = include_str!("schema.sql");
 
-const VERSION: i64 = 1;
+pub(crate) const VERSION: i64 = 1;
 
 pub(crate) async fn prepare(connection: &mut Connection) -> Result<(), StoreError> {
     match versions(connection).await? {
@@ -32,7 +33,7 @@ pub(crate) async fn prepare(connection: &mut Connection) -> Result<(), StoreErro
         // Replicas that start together wait for each other's `CREATE TABLE`.
         _ => {
             let create = format!("SET lock_wait_timeout = 30; {SCHEMA}");
-            connection.run(create).await.map_err(explain)?;
+            run(connection, create).await.map_err(explain)?;
         }
     }
     // These statements change nothing. Without them, a missing permission would show up only after
@@ -45,20 +46,27 @@ pub(crate) async fn prepare(connection: &mut Connection) -> Result<(), StoreErro
         )
     });
     let probes = format!("{} UPDATE {STATE} SET least_fence = 0 WHERE FALSE", probes.concat());
-    connection.run(probes).await.map(drop).map_err(explain)
+    run(connection, probes).await.map(drop).map_err(explain)
 }
 
-/// Returns `version` and `oldest_client`. [`SCHEMA`] writes them last, so they are missing if it
-/// was interrupted.
+/// Returns `version` and `oldest_client`. [`SCHEMA`] creates their table last, so that is missing
+/// if it was interrupted.
 async fn versions(connection: &mut Connection) -> Result<Option<(i64, i64)>, StoreError> {
-    let rows = match connection
-        .run(format!("SELECT version, oldest_client FROM {STATE}"))
-        .await
-    {
+    let rows = match run(connection, format!("SELECT version, oldest_client FROM {STATE}")).await {
         Err(error) if number(&error) == Some(NO_SUCH_TABLE) => return Ok(None),
         rows => rows.map_err(explain)?,
     };
-    rows.first()
-        .map(|row| Ok((column(row, 0)?, column(row, 1)?)))
-        .transpose()
+    // If the tables were emptied, the next sweep puts the row back.
+    let versions = rows.first().map(|row| Ok((column(row, 0)?, column(row, 1)?)));
+    versions.unwrap_or(Ok((VERSION, VERSION))).map(Some)
+}
+
+/// On Galera, another replica's `CREATE TABLE` aborts a statement, which is reported as a deadlock.
+async fn run(connection: &mut Connection, statements: String) -> sqlx::Result<Vec<MySqlRow>> {
+    loop {
+        match connection.run(statements.clone()).await {
+            Err(error) if number(&error) == Some(DEADLOCK) => {}
+            result => return result,
+        }
+    }
 }

@@ -15,9 +15,11 @@ pub(crate) const STATE: &str = "distributed_lock_state";
 
 /// The server's time in microseconds. It moves on while a statement waits for a row, so a delayed
 /// renewal cannot shorten a later one.
-pub(crate) const CLOCK: &str = "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED)";
-/// The time at which the statement began, for conditions that must agree with each other.
-pub(crate) const START: &str = "CAST(UNIX_TIMESTAMP(NOW(6)) * 1000000 AS SIGNED)";
+///
+/// **On a read-only server, it overflows.** An administrator may write there, and anybody may read.
+/// So each write uses the clock, and each request ends with a statement that selects it.
+pub(crate) const CLOCK: &str =
+    "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED) * IF(CONCAT(@@global.read_only) IN ('0', 'OFF'), 1, 1000000)";
 
 /// Returns a hexadecimal literal. It needs no escaping, in any character set or `sql_mode`.
 pub(crate) fn literal(bytes: impl AsRef<[u8]>) -> String {

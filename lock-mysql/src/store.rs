@@ -1,7 +1,9 @@
-//! `MySqlStore`: each method of `LockStore` as one statement.
+//! `MySqlStore`: each method of `LockStore` as one request.
 //!
-//! MySQL has no `RETURNING`, so a write passes its answer to `LAST_INSERT_ID`, which puts it into
-//! the reply. Assignments run from left to right, and each sees the result of those before it.
+//! MySQL has no `RETURNING`, and a trigger changes the insert id of a reply. So a write is judged
+//! by its number of rows, or by reading the row in the same message.
+//!
+//! Assignments run from left to right, and each sees the result of those before it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,12 +11,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lock_runtime::Fence;
 use lock_runtime::store::{LockRecord, LockStore, Ownership, Page, StoreError};
+use sqlx::mysql::MySqlRow;
 use tokio::time::timeout;
 
 use crate::connection::Connection;
 use crate::error::no_reply;
 use crate::pool::{Class, Pool, Reply};
-use crate::sql::{CLOCK, LOCKS, START, STATE, VALUES, column, expiry, literal};
+use crate::sql::{CLOCK, LOCKS, STATE, VALUES, column, expiry, literal};
 use crate::sweep::Sweeper;
 use crate::{options, schema};
 
@@ -26,6 +29,14 @@ const PAGE_LEN: usize = 500;
 pub struct MySqlStore {
     pool: Arc<Pool>,
     sweeper: Sweeper,
+}
+
+/// The outcome of a write to the row of a lock.
+struct Written {
+    /// What an `UPDATE` that names the owner token has found.
+    ownership: Ownership,
+    /// The fencing token, if the row now has the owner token.
+    fence: Option<Fence>,
 }
 
 impl MySqlStore {
@@ -63,7 +74,7 @@ impl MySqlStore {
             let mut connection = Connection::open(&options).await?;
             schema::prepare(&mut connection).await?;
             connection.warn_of_risks().await?;
-            let sweeper = Sweeper::new(options.clone(), &mut connection).await;
+            let sweeper = Sweeper::new(&mut connection).await;
             // This socket belongs to the caller's runtime, which may block and delay a renewal.
             connection.close().await;
             Ok(sweeper)
@@ -76,9 +87,36 @@ impl MySqlStore {
         })
     }
 
-    async fn send(&self, statement: String) -> Result<Reply, StoreError> {
-        self.sweeper.keep_running();
-        self.pool.send(Class::Other, statement).await
+    async fn send(&self, statements: &[String]) -> Result<Reply, StoreError> {
+        self.sweeper.keep_running(&self.pool);
+        self.pool.send(Class::Other, statements).await
+    }
+
+    async fn select(&self, statement: String) -> Result<Vec<MySqlRow>, StoreError> {
+        let mut rows = self.send(&[statement, select_clock()]).await?.rows;
+        rows.pop();
+        Ok(rows)
+    }
+
+    /// Runs `statement`, and then reads the row of the lock. `key` and `token` are literals.
+    async fn write(&self, class: Class, key: &str, token: &str, statement: String) -> Result<Written, StoreError> {
+        self.sweeper.keep_running(&self.pool);
+        // The aggregates give a row even if the lock has none.
+        let read = format!(
+            "SELECT MAX(IF(token = {token}, fence, NULL)), MAX(IF(token <> {token}, expires, NULL)), {CLOCK}
+             FROM {LOCKS} WHERE name = {key}"
+        );
+        let reply = self.pool.write(class, key, &[statement, read]).await?;
+        let row = reply.rows.first().ok_or_else(no_reply)?;
+        let ownership = if reply.affected.first() == Some(&1) {
+            Ownership::Held
+        } else if column::<Option<i64>>(row, 1)? > Some(column(row, 2)?) {
+            Ownership::Taken
+        } else {
+            Ownership::Missing
+        };
+        let fence = column::<Option<u64>>(row, 0)?.map(Fence::new);
+        Ok(Written { ownership, fence })
     }
 
     /// Returns the first page of the held locks that meet `condition`.
@@ -91,7 +129,7 @@ impl MySqlStore {
             let record = LockRecord::new(column::<&str>(&row, 1)?, Duration::from_micros(column(&row, 2)?));
             Ok((column(&row, 0)?, record))
         };
-        self.send(statement).await?.rows.into_iter().map(read).collect()
+        self.select(statement).await?.into_iter().map(read).collect()
     }
 }
 
@@ -101,35 +139,26 @@ impl LockStore for MySqlStore {
         // Fencing tokens come from the clock, because a counter would go back in a failover.
         let statement = format!(
             "INSERT INTO {LOCKS} (name, token, fence, expires)
-             VALUES ({key}, {token}, LAST_INSERT_ID(GREATEST({CLOCK}, (SELECT least_fence FROM {STATE}))), {expiry})
+             VALUES ({key}, {token}, GREATEST({CLOCK}, COALESCE((SELECT least_fence FROM {STATE}), 0)), {expiry})
              ON DUPLICATE KEY UPDATE
                token = IF(token IS NULL OR expires <= {CLOCK}, {token}, token),
-               fence = IF(token = {token}, LAST_INSERT_ID(GREATEST(fence + 1, {CLOCK})), fence + LAST_INSERT_ID(0)),
+               fence = IF(token = {token}, GREATEST(fence + 1, {CLOCK}), fence),
                expires = IF(token = {token}, {expiry}, expires)"
         );
-        self.sweeper.keep_running();
-        let fence = self
-            .pool
-            .write(Class::Other, &key, statement)
-            .await?
-            .result
-            .last_insert_id();
-        Ok((fence != 0).then(|| Fence::new(fence)))
+        Ok(self.write(Class::Other, &key, &token, statement).await?.fence)
     }
 
     async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
-        let (key, is_holder, expiry) = (literal(key), is_holder(token), expiry(ttl));
-        let statement = format!("UPDATE {LOCKS} SET expires = IF({is_holder}, {expiry}, expires) WHERE name = {key}");
-        self.pool.write(Class::Renewal, &key, statement).await.map(ownership)
+        let (key, token, expiry) = (literal(key), literal(token), expiry(ttl));
+        let statement = format!("UPDATE {LOCKS} SET expires = {expiry} WHERE name = {key} AND token = {token}");
+        Ok(self.write(Class::Renewal, &key, &token, statement).await?.ownership)
     }
 
     async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
-        let (key, is_holder, token) = (literal(key), is_holder(token), literal(token));
-        let statement = format!(
-            "UPDATE {LOCKS} SET expires = IF({is_holder}, {CLOCK}, expires), token = NULLIF(token, {token})
-             WHERE name = {key}"
-        );
-        self.pool.write(Class::Other, &key, statement).await.map(ownership)
+        let (key, token) = (literal(key), literal(token));
+        let statement =
+            format!("UPDATE {LOCKS} SET expires = {CLOCK}, token = NULL WHERE name = {key} AND token = {token}");
+        Ok(self.write(Class::Other, &key, &token, statement).await?.ownership)
     }
 
     async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
@@ -152,8 +181,11 @@ impl LockStore for MySqlStore {
     async fn get(&self, key: &str) -> Result<Option<String>, StoreError> {
         let key = literal(key);
         let statement = format!("SELECT value FROM {VALUES} WHERE name = {key} AND expires > {CLOCK}");
-        let reply = self.send(statement).await?;
-        reply.rows.first().map(|row| column(row, 0)).transpose()
+        self.select(statement)
+            .await?
+            .first()
+            .map(|row| column(row, 0))
+            .transpose()
     }
 
     async fn compare_and_set(
@@ -169,29 +201,34 @@ impl LockStore for MySqlStore {
             (None, None) => return Ok(self.get(key).await?.is_none()),
         };
         let key = literal(key);
-        let statement = match old.map(literal) {
-            Some(old) => format!(
+        // Each of these statements affects exactly one row if it sets the value. sqlx asks the
+        // server to count a row that matches, even if it stays the same.
+        let mut statements = match old.map(literal) {
+            Some(old) => vec![format!(
                 "UPDATE {VALUES} SET value = {value}, expires = {expiry}
                  WHERE name = {key} AND value = {old} AND expires > {CLOCK}"
-            ),
-            None => format!(
-                "INSERT INTO {VALUES} (name, value, expires) VALUES ({key}, {value}, IF(LAST_INSERT_ID(1), {expiry}, 0))
-                 ON DUPLICATE KEY UPDATE
-                   value = IF(expires <= {START}, VALUES(value), value),
-                   expires = IF(LAST_INSERT_ID(expires <= {START}), {expiry}, expires)"
-            ),
+            )],
+            // A duplicate that is changed counts as two rows, so it gets one more microsecond. The
+            // variable keeps a large value from being sent twice.
+            None => vec![
+                format!("SET @value = {value}"),
+                format!(
+                    "UPDATE {VALUES} SET value = @value, expires = {expiry} WHERE name = {key} AND expires <= {CLOCK}"
+                ),
+                format!(
+                    "INSERT INTO {VALUES} (name, value, expires) VALUES ({key}, @value, {expiry})
+                     ON DUPLICATE KEY UPDATE expires = expires + 1"
+                ),
+            ],
         };
-        let result = self.send(statement).await?.result;
-        // sqlx asks the server to count a row that matches, even if it stays the same.
-        Ok(if old.is_some() {
-            result.rows_affected() == 1
-        } else {
-            result.last_insert_id() == 1
-        })
+        statements.push(select_clock());
+        let mut affected = self.send(&statements).await?.affected;
+        affected.pop();
+        Ok(affected.contains(&1))
     }
 
     async fn now(&self) -> Result<SystemTime, StoreError> {
-        let reply = self.send(format!("SELECT {CLOCK}")).await?;
+        let reply = self.send(&[select_clock()]).await?;
         let row = reply.rows.first().ok_or_else(no_reply)?;
         Ok(UNIX_EPOCH + Duration::from_micros(column(row, 0)?))
     }
@@ -208,16 +245,6 @@ impl fmt::Debug for MySqlStore {
     }
 }
 
-/// Returns a condition that also puts the answer for [`ownership`] into the reply.
-fn is_holder(token: &str) -> String {
-    let token = literal(token);
-    format!("LAST_INSERT_ID(IF(token = {token}, 1, IF(token IS NOT NULL AND expires > {CLOCK}, 2, 0))) = 1")
-}
-
-fn ownership(reply: Reply) -> Ownership {
-    match reply.result.last_insert_id() {
-        1 => Ownership::Held,
-        2 => Ownership::Taken,
-        _ => Ownership::Missing,
-    }
+fn select_clock() -> String {
+    format!("SELECT {CLOCK}")
 }

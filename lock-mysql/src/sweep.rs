@@ -3,17 +3,18 @@
 //! A release cannot delete its row. An acquire computes the fencing token for a new row before it
 //! waits for the old one, so it could get a smaller token than the holder before it.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::store::StoreError;
-use sqlx::mysql::MySqlConnectOptions;
+use sqlx::mysql::MySqlRow;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::connection::Connection;
 use crate::error::{explain, no_reply};
-use crate::pool::lock;
+use crate::pool::{Class, Pool, lock};
+use crate::schema::VERSION;
 use crate::sql::{CLOCK, LOCKS, STATE, VALUES, column, literal};
 
 /// How long an unused row stays. This is much longer than a statement may wait for a row.
@@ -23,7 +24,6 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const BATCH: usize = 500;
 
 pub(crate) struct Sweeper {
-    options: MySqlConnectOptions,
     /// How long the task waits before its first sweep.
     delay: Duration,
     /// `None` until the store's first request.
@@ -32,20 +32,22 @@ pub(crate) struct Sweeper {
 
 impl Sweeper {
     /// Deletes one batch at once, because the process may end before a task could do that.
-    pub(crate) async fn new(options: MySqlConnectOptions, connection: &mut Connection) -> Self {
-        let has_more = delete_batch(connection).await.inspect_err(warn).unwrap_or(false);
+    pub(crate) async fn new(connection: &mut Connection) -> Self {
+        let has_more = delete_batch(Via::Connection(connection))
+            .await
+            .inspect_err(warn)
+            .unwrap_or(false);
         Self {
-            options,
             delay: if has_more { Duration::ZERO } else { INTERVAL },
             task: Mutex::default(),
         }
     }
 
     /// Starts the task on the current runtime, unless it runs.
-    pub(crate) fn keep_running(&self) {
+    pub(crate) fn keep_running(&self, pool: &Arc<Pool>) {
         let mut task = lock(&self.task);
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
-            *task = Some(tokio::spawn(sweep_forever(self.options.clone(), self.delay)));
+            *task = Some(tokio::spawn(sweep_forever(Arc::clone(pool), self.delay)));
         }
     }
 }
@@ -58,60 +60,68 @@ impl Drop for Sweeper {
     }
 }
 
-async fn sweep_forever(options: MySqlConnectOptions, delay: Duration) {
+async fn sweep_forever(pool: Arc<Pool>, delay: Duration) {
     sleep(delay).await;
     loop {
-        if let Err(error) = sweep(&options).await {
-            warn(&error);
-        }
+        while delete_batch(Via::Pool(&pool)).await.inspect_err(warn).unwrap_or(false) {}
         sleep(INTERVAL).await;
     }
 }
 
-async fn sweep(options: &MySqlConnectOptions) -> Result<(), StoreError> {
-    let mut connection = timeout(INTERVAL, Connection::open(options))
-        .await
-        .map_err(|_| no_reply())??;
-    while timeout(INTERVAL, delete_batch(&mut connection))
-        .await
-        .map_err(|_| no_reply())??
-    {}
-    connection.close().await;
-    Ok(())
+enum Via<'a> {
+    Connection(&'a mut Connection),
+    Pool(&'a Arc<Pool>),
+}
+
+impl Via<'_> {
+    async fn run(&mut self, statements: &[String]) -> Result<Vec<MySqlRow>, StoreError> {
+        match self {
+            Self::Connection(connection) => connection.run(statements.join(";")).await.map_err(explain),
+            Self::Pool(pool) => Ok(pool.send(Class::Sweep, statements).await?.rows),
+        }
+    }
 }
 
 /// Returns true if there may be more to delete. It selects the names first, because a `DELETE` that
 /// searches would lock rows that are in use.
-async fn delete_batch(connection: &mut Connection) -> Result<bool, StoreError> {
-    let select = format!(
-        "SET @cut = {CLOCK} - {};
-         SELECT name, TRUE FROM {LOCKS} WHERE expires < @cut AND fence < @cut LIMIT {BATCH};
-         SELECT name, FALSE FROM {VALUES} WHERE expires < @cut LIMIT {BATCH}",
-        GRACE.as_micros()
-    );
+async fn delete_batch(mut via: Via<'_>) -> Result<bool, StoreError> {
+    let select = [
+        format!("SET @cut = {CLOCK} - {}", GRACE.as_micros()),
+        format!("SELECT name, TRUE FROM {LOCKS} WHERE expires < @cut AND fence < @cut LIMIT {BATCH}"),
+        format!("SELECT name, FALSE FROM {VALUES} WHERE expires < @cut LIMIT {BATCH}"),
+        "SELECT @cut".to_owned(),
+    ];
+    let mut rows = via.run(&select).await?;
+    let cut: i64 = column(&rows.pop().ok_or_else(no_reply)?, 0)?;
     let (mut locks, mut values) = (Vec::new(), Vec::new());
-    for row in connection.run(select).await.map_err(explain)? {
+    for row in rows {
         let names = if column(&row, 1)? { &mut locks } else { &mut values };
         names.push(literal(column::<&[u8]>(&row, 0)?));
     }
     // The conditions are checked again, because a key may have been used in the meantime.
-    let mut delete = String::new();
+    let mut delete = Vec::new();
     if !locks.is_empty() {
-        // `least_fence` keeps a deleted key's fencing tokens in order if the clock is set back.
-        delete += &format!(
-            "UPDATE {STATE} SET least_fence = GREATEST(least_fence, @cut);
-             DELETE FROM {LOCKS} WHERE name IN ({}) AND expires < LEAST(@cut, {CLOCK}) AND fence < @cut;",
+        // `least_fence` keeps a deleted key's fencing tokens in order if the clock is set back. Its
+        // row is missing if the tables were emptied.
+        delete.push(format!(
+            "INSERT INTO {STATE} (id, version, oldest_client, least_fence)
+             VALUES (1, {VERSION}, {VERSION}, GREATEST({cut}, {CLOCK} - {}))
+             ON DUPLICATE KEY UPDATE least_fence = GREATEST(least_fence, {cut})",
+            GRACE.as_micros()
+        ));
+        delete.push(format!(
+            "DELETE FROM {LOCKS} WHERE name IN ({}) AND expires < LEAST({cut}, {CLOCK}) AND fence < {cut}",
             locks.join(",")
-        );
+        ));
     }
     if !values.is_empty() {
-        delete += &format!(
+        delete.push(format!(
             "DELETE FROM {VALUES} WHERE name IN ({}) AND expires < {CLOCK}",
             values.join(",")
-        );
+        ));
     }
     if !delete.is_empty() {
-        connection.run(delete).await.map_err(explain)?;
+        via.run(&delete).await?;
     }
     Ok(locks.len() == BATCH || values.len() == BATCH)
 }

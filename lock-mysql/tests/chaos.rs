@@ -1,5 +1,6 @@
 //! Five processes contend for locks, ticks and `once` keys, while they are killed, paused and cut
-//! off, and the server crashes. Two of the processes have a 40 ms round-trip time.
+//! off, and the primary crashes, stalls its commits, or is replaced. Two of the processes have a
+//! 40 ms round-trip time.
 //!
 //! `LOCK_TESTS_SECONDS` sets the duration. `cargo xtask mysql --minutes 10` sets that variable. Such
 //! a run also locks 10,000 new keys for each minute, and waits until their rows are gone.
@@ -12,19 +13,19 @@
 )]
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
-use std::{env, io, thread};
+use std::{env, io, mem, thread};
 
 use futures_util::{StreamExt, stream};
 use lock_mysql::{MySqlStore, SCHEMA};
 use lock_runtime::LockManager;
 use lock_tests::contest::{self, TTL};
-use lock_tests::mysql::{MySqlServer, url};
+use lock_tests::mysql::{MySqlServer, stall_commits, url};
 use lock_tests::process::{self, Owned};
 use lock_tests::{Proxy, eventually_blocking};
 use sqlx::{AssertSqlSafe, Connection, Executor, MySqlConnection, Row};
 use tokio::time::sleep;
 
-const FAULTS: usize = 6;
+const FAULTS: usize = 8;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The server logs each write of a value, because a process can die before it could do so. The
@@ -106,13 +107,34 @@ async fn sql(url: &str, statements: &str) -> i64 {
     rows.first().map_or(0, |row| row.get_unchecked(0))
 }
 
+/// Makes `new` the primary, after it has got all rows, as a replica would. Closes no connection.
+fn switch_over(old: &MySqlServer, new: &MySqlServer, proxies: &[Proxy]) {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut save, mut load) = ("SET GLOBAL read_only = ON;".to_owned(), String::new());
+    for table in [
+        "distributed_lock_locks",
+        "distributed_lock_values",
+        "distributed_lock_state",
+        "writes",
+    ] {
+        let file = folder.path().join(table);
+        save += &format!("SELECT * FROM {table} INTO OUTFILE {file:?} CHARACTER SET binary;");
+        load += &format!("TRUNCATE {table}; LOAD DATA INFILE {file:?} INTO TABLE {table} CHARACTER SET binary;");
+    }
+    sql(&old.url(), &save);
+    sql(&new.url(), &(load + "SET GLOBAL read_only = OFF"));
+    proxies.iter().for_each(|proxy| proxy.lead_to_port(new.port()));
+}
+
 fn supervise() {
     let seconds = env::var("LOCK_TESTS_SECONDS").map_or(0, |text| text.parse().unwrap());
-    let mut server = MySqlServer::start();
-    let direct = server.url();
-    sql(&direct, &format!("{SCHEMA} {AUDIT}"));
+    let [mut server, mut standby] = [(); 2].map(|()| MySqlServer::start_with_binlog());
+    sql(&server.url(), &format!("{SCHEMA} {AUDIT}"));
+    sql(&standby.url(), &format!("{SCHEMA} {AUDIT}; SET GLOBAL read_only = ON"));
+    // The last one is for this process.
+    let proxies = [0, 40, 0, 40, 0, 0].map(|rtt| Proxy::with_rtt(server.port(), Duration::from_millis(rtt)));
+    let direct = url(proxies[5].port());
     let count = |rows: &str| sql(&direct, &format!("SELECT COUNT(*) FROM {rows}"));
-    let proxies = [0, 40, 0, 40, 0].map(|rtt| Proxy::with_rtt(server.port(), Duration::from_millis(rtt)));
     let log = tempfile::NamedTempFile::new().unwrap();
     let start = |number: usize| {
         let mut command = process::command(env::current_exe().unwrap());
@@ -132,7 +154,7 @@ fn supervise() {
             progress().iter().zip(before).all(|(now, before)| *now > before)
         });
     };
-    let (keys, port) = (seconds / 60 * 10_000, server.port());
+    let (keys, port) = (seconds / 60 * 10_000, proxies[5].port());
     let new_keys = thread::spawn(move || lock_new_keys(&url(port), keys));
 
     let (started, mut faults, mut most_rows) = (Instant::now(), 0, 0);
@@ -164,7 +186,22 @@ fn supervise() {
                 wait();
                 server.process().resume();
             }
-            _ => server.restart(),
+            5 => server.restart(),
+            6 => {
+                sql(&direct, &stall_commits(true));
+                // A commit must outlast the store's patience.
+                thread::sleep(SECOND * 4);
+                wait();
+                sql(&direct, &stall_commits(false));
+            }
+            _ => {
+                switch_over(&server, &standby, &proxies);
+                mem::swap(&mut server, &mut standby);
+                let rows = "SELECT SUM(expires % 1000000) FROM distributed_lock_locks";
+                let before = sql(&standby.url(), rows);
+                until_progress(&mut processes);
+                assert_eq!(sql(&standby.url(), rows), before, "the old primary was written to");
+            }
         }
         faults += 1;
     }

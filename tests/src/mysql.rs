@@ -37,6 +37,12 @@ impl MySqlServer {
         Self::start_with(&[])
     }
 
+    /// Like [`start`](Self::start), for a server on which [`stall_commits`] works.
+    pub fn start_with_binlog() -> Self {
+        let plugin = (!is_mariadb()).then_some("--plugin-load-add=semisync_source.so");
+        Self::start_with(&[&["--log-bin=binlog", "--binlog-format=ROW"], plugin.as_slice()].concat())
+    }
+
     /// Like [`start`](Self::start), with additional flags for the server.
     pub fn start_with(flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
@@ -107,6 +113,21 @@ impl MySqlServer {
 /// Returns [`MySqlServer::url`] with another port, such as that of a proxy.
 pub fn url(port: u16) -> String {
     format!("mysql://tester@127.0.0.1:{port}/test")
+}
+
+/// Returns the SQL that makes each commit wait for a semi-synchronous replica, of which there is
+/// none, or that ends those waits.
+pub fn stall_commits(stall: bool) -> String {
+    let name = if is_mariadb() {
+        "rpl_semi_sync_master"
+    } else {
+        "rpl_semi_sync_source"
+    };
+    format!("SET GLOBAL {name}_timeout = 3600000; SET GLOBAL {name}_enabled = {stall}")
+}
+
+fn is_mariadb() -> bool {
+    installation().ends_with("mariadb")
 }
 
 /// Returns the folder with `bin/mysqld`, and with a new data directory in `template`.

@@ -1,5 +1,6 @@
 //! How many messages and connections the store needs, and what happens when a connection fails.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -51,6 +52,36 @@ async fn thousand_distant_leases_need_at_most_16_connections() {
     assert!(guards.iter().all(|guard| !guard.lease().remaining().is_zero()));
     let others = "SELECT COUNT(*) - 1 FROM information_schema.processlist WHERE user = 'tester'";
     assert!(sql(&server, others).await <= 16);
+}
+
+#[tokio::test]
+async fn renewals_go_first_under_a_connection_limit() {
+    let server = MySqlServer::start();
+    sql(
+        &server,
+        "CREATE USER shop WITH MAX_USER_CONNECTIONS 2; GRANT ALL ON test.* TO shop",
+    )
+    .await;
+    let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(40));
+    let store = connect(&url(proxy.port()).replace("tester", "shop")).await;
+    store.try_acquire("held", "token", TTL).await.unwrap();
+    let answered = Cell::new(0);
+    let reads = join_all((0..1_000).map(async |_| {
+        store.now().await.unwrap();
+        answered.set(answered.get() + 1);
+    }));
+    let renewal = async {
+        eventually("the first reads", TIMEOUT, async || answered.get() > 0).await;
+        let before = answered.get();
+        assert_eq!(store.renew("held", "token", TTL).await.unwrap(), Ownership::Held);
+        // A few messages of 32 reads may end meanwhile.
+        assert!(
+            answered.get() - before < 500,
+            "{} reads came first",
+            answered.get() - before
+        );
+    };
+    tokio::join!(reads, renewal);
 }
 
 #[tokio::test]

@@ -46,7 +46,8 @@ async fn cures_lead_from_no_user_to_a_lock() {
     let url = shop_url(&server);
     sql(&server, "CREATE USER shop IDENTIFIED BY 'other'").await;
     for (cure, statements) in [
-        ("the password", "ALTER USER shop IDENTIFIED BY 'secret'"),
+        ("the password", "ALTER USER shop IDENTIFIED BY 'secret' ACCOUNT LOCK"),
+        ("unlock the user", "ALTER USER shop ACCOUNT UNLOCK"),
         (
             "grant the user access",
             "GRANT SELECT, INSERT, UPDATE ON test.* TO shop",

@@ -9,12 +9,13 @@
 
 mod connections;
 mod errors;
+mod failover;
 mod formats;
 mod sweep;
 
 use std::time::Duration;
 
-use lock_mysql::MySqlStore;
+use lock_mysql::{MySqlStore, SCHEMA};
 use lock_runtime::LockManager;
 use lock_runtime::store::{LockStore, conformance};
 use lock_tests::mysql::MySqlServer;
@@ -42,7 +43,7 @@ async fn manager(url: &str) -> LockManager {
 }
 
 #[tokio::test]
-async fn conformance_holds_despite_unusual_defaults() {
+async fn conformance_holds_despite_unusual_defaults_and_triggers() {
     let server = MySqlServer::start_with(&[
         "--autocommit=0",
         "--default-time-zone=+05:30",
@@ -51,6 +52,19 @@ async fn conformance_holds_despite_unusual_defaults() {
         "--log-bin=binlog",
         "--binlog-format=MIXED",
     ]);
+    let mut audit = format!("{SCHEMA} CREATE TABLE audit (id INT AUTO_INCREMENT PRIMARY KEY);");
+    for (table, event) in [
+        ("locks", "INSERT"),
+        ("locks", "UPDATE"),
+        ("values", "INSERT"),
+        ("values", "UPDATE"),
+    ] {
+        audit += &format!(
+            "CREATE TRIGGER {table}_{event} AFTER {event} ON distributed_lock_{table}
+             FOR EACH ROW INSERT INTO audit VALUES ();"
+        );
+    }
+    sql(&server, &(audit + "COMMIT")).await;
     conformance::check(async || connect(&server.url()).await).await.unwrap();
 }
 

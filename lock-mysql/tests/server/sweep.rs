@@ -58,3 +58,17 @@ async fn fencing_token_of_a_deleted_key_increases_despite_the_clock() {
     let fence = store.try_acquire("key", "second", TTL).await.unwrap().unwrap();
     assert!(i64::from(fence) > deleted + hour);
 }
+
+#[tokio::test]
+async fn emptied_tables_work_and_get_their_state_back() {
+    let server = MySqlServer::start();
+    let store = connect(&server.url()).await;
+    let first = store.try_acquire("key", "first", TTL).await.unwrap();
+    let truncate = ["locks", "values", "state"].map(|table| format!("TRUNCATE distributed_lock_{table};"));
+    sql(&server, &truncate.concat()).await;
+    assert!(store.try_acquire("key", "second", TTL / 60).await.unwrap() > first);
+    let user = "CREATE USER shop; GRANT SELECT, INSERT, UPDATE, DELETE ON test.* TO shop";
+    sql(&server, &format!("{user}; {TWO_MINUTES_LATER}")).await;
+    connect(&server.url().replace("tester", "shop")).await;
+    assert!(sql(&server, "SELECT least_fence FROM distributed_lock_state").await > 0);
+}
