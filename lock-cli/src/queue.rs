@@ -22,6 +22,8 @@ const MAX_LISTED: u32 = 100;
 /// Jobs have no index by error, and scheduled jobs and dead letters none by key, so a search reads
 /// at most this many jobs of one state.
 pub(crate) const MAX_SEARCHED: u64 = 10_000;
+/// With no job running, one that has been due for longer than this is a problem.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
 const COUNT_TITLES: [&str; 8] = [
     "NAMESPACE",
     "DUE",
@@ -121,6 +123,11 @@ pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliErro
         eprintln!("there are no jobs {server}");
     } else {
         Table::new(COUNT_TITLES).print(counts.iter().map(counts_row))?;
+        for (namespace, counts) in counts {
+            if let Some(problem) = problem(counts) {
+                print_line(format!("\nProblem in {namespace:?}: {problem}"))?;
+            }
+        }
         let total = |count: fn(&QueueCounts) -> u64| counts.iter().map(|(_, counts)| count(counts)).sum();
         let heading = "Unfinished jobs, failing ones first, then the oldest";
         print_jobs(heading, &jobs.unfinished, total(count_unfinished))?;
@@ -259,7 +266,18 @@ pub(crate) fn counts_json((namespace, counts): &(String, QueueCounts)) -> Value 
         "unsupported": counts.unsupported,
         "dead": counts.dead,
         "scheduled": counts.scheduled,
+        "problem": problem(counts),
     })
+}
+
+fn problem(counts: &QueueCounts) -> Option<String> {
+    let due_for = counts
+        .oldest_due
+        .filter(|due_for| *due_for > STUCK_AFTER && counts.running == 0)?;
+    Some(format!(
+        "a job has been due for {}, and none is running; check that a worker runs, and that the job's lock is free",
+        duration(due_for)
+    ))
 }
 
 fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 8] {

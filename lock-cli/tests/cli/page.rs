@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::browser::Browser;
 use crate::show::{enqueue, fail_once, remind, scheduled_job};
-use crate::support::{DECADES, dead_letter, failing_schedule, lead, program, tied_transaction, web_1};
+use crate::support::{DECADES, dead_letter, failing_schedule, lead, program, run, tied_transaction, web_1};
 
 /// A running `distributed-lock serve`.
 struct Served {
@@ -178,6 +178,24 @@ async fn page_shows_ticket_of_each_job_and_why_it_waits() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn page_and_queue_name_overdue_job_without_worker() {
+    let database = TestDatabase::new();
+    let url = database.url();
+    let locks = LockManager::connect(&url).await.unwrap();
+    locks.queue().enqueue(remind(&locks, 7)).await.unwrap();
+    assert!(!run(&url, &["queue"]).output.contains("Problem"));
+    let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+    spawn(connection);
+    let earlier = "UPDATE distributed_lock.job SET state_at = state_at - interval '7 min'";
+    client.batch_execute(earlier).await.unwrap();
+
+    assert!(run(&url, &["queue"]).line("Problem").contains("none is running"));
+    let (served, browser) = (serve_url(&url, &[]), Browser::start(1000, 800, "light").await);
+    browser.client.goto(&served.url).await.unwrap();
+    until_in(&browser.client, "problems", "none is running").await;
+}
+
 /// Waits until the entry for the lock `key` contains `what`. Returns the entry's whole text, and
 /// the part that is highlighted in red.
 async fn until_item_shows(page: &Client, key: &str, what: &str) -> (String, String) {
@@ -244,7 +262,7 @@ async fn page_highlights_stuck_locks_but_not_healthy_ones() {
         let (_, red) = until_item_shows(page, "hourly", "Kept by hold_at_least (1 h)").await;
         assert_eq!(red, "");
         let (item, red) = until_item_shows(page, "order:1", "1 waiting").await;
-        assert_eq!(red, "1 waiting: web-2 (1)");
+        assert_eq!(red, "");
         assert!(
             item.contains("59 m") && item.contains("remaining, unless renewed"),
             "{item}"
