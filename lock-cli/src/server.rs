@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
+use std::time::Duration;
 use std::{env, fmt};
 
 use clap::Args;
@@ -17,6 +18,8 @@ const DEFAULT_NAMESPACE: &str = "lock:";
 /// servers have fewer keys.
 const FIRST_KEYS: usize = 10_000;
 const LOCKS_PER_READ: usize = 500;
+/// How long `run` looks for a namespace that the user may have meant.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ServerArgs {
@@ -63,6 +66,32 @@ impl ServerArgs {
             LockManager::builder().url(url)
         };
         Ok(builder.namespace(self.namespace().as_deref().unwrap_or(DEFAULT_NAMESPACE)))
+    }
+
+    /// Returns the namespaces in use, if none was specified and the default one is not among them.
+    /// This is only advice, so an error ends the search.
+    #[cfg_attr(not(unix), allow(dead_code, reason = "only `run` needs it"))]
+    pub(crate) async fn other_namespaces(&self, key: &str) -> BTreeSet<String> {
+        let mut found = BTreeSet::new();
+        if self.namespace().is_some() || self.is_mysql() {
+            return found;
+        }
+        let search = async {
+            // An operator's manager does not put its namespace into use.
+            let locks = admin::connect(self.builder().await.ok()?, "run").await.ok()?;
+            let all = Namespaces::of(&locks).ok()??;
+            if all.has_fences(&[DEFAULT_NAMESPACE, key].concat()).await.ok()? {
+                return None;
+            }
+            let mut pages = all.search(Search::Namespaces);
+            while !found.contains(DEFAULT_NAMESPACE) {
+                found.extend(pages.try_next().await.ok()??.namespaces);
+            }
+            found.clear();
+            Some(())
+        };
+        let _incomplete = tokio::time::timeout(SEARCH_TIMEOUT, search).await;
+        found
     }
 
     pub(crate) fn is_mysql(&self) -> bool {

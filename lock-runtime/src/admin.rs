@@ -16,6 +16,7 @@ use crate::holder::Holder;
 pub use crate::holder::{LongHold, OpenTie};
 use crate::jobs::{Job, Queue};
 use crate::key::Key;
+use crate::lease::Lease;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 pub use crate::once::record::CachedResult;
 use crate::schedule::periodic::{RETENTION, Ticks};
@@ -51,6 +52,12 @@ impl Namespaces {
         self.all.search(wanted).map_err(unavailable).boxed()
     }
 
+    /// Returns true if a lookup shows that the manager's namespace is in use, near the lock `name`.
+    /// Otherwise only a [`search`](Self::search) can tell.
+    pub async fn has_fences(&self, name: &str) -> Result<bool, LockError> {
+        self.all.has_fences(name).await.map_err(unavailable)
+    }
+
     /// Returns the holders of the locks `names` in `namespace`. Free locks are left out.
     pub async fn holders(&self, namespace: &str, names: &[String]) -> Result<Vec<Holder>, LockError> {
         let held = self.all.read(namespace, names).await.map_err(unavailable)?;
@@ -80,6 +87,11 @@ pub fn open_tie(holder: &Holder) -> Option<&OpenTie> {
 /// Returns the holder's options that explain a long hold, such as `hold_at_least`.
 pub fn long_hold(holder: &Holder) -> LongHold {
     holder.long_hold()
+}
+
+/// Says whether work has begun under the lease. If not, its release ignores `hold_at_least`.
+pub fn set_used(lease: &Lease, is_used: bool) {
+    lease.inner().set_used(is_used);
 }
 
 /// Force-releases the lock if `holder` still holds it. Returns true if it did.

@@ -40,7 +40,7 @@ pub struct LockGuard {
 
 impl LockGuard {
     pub(crate) fn new(handle: LeaseHandle) -> Self {
-        handle.inner().mark_used();
+        handle.inner().set_used(true);
         Self { handle }
     }
 

@@ -14,20 +14,25 @@ Exit codes are the command's, or 128 + its signal, or:
   2    invalid arguments
   69   the server is unavailable; the command did not start
   75   the lock is held; the command did not start
-  76   the lock was lost; the command may have run in part
+  76   the lock was lost, or `--max-hold` was over; the command may have run in part
   126  the command cannot be executed
   127  the command was not found";
 
 /// A renewal has a third of the ttl for its round trip, and the watchdog a tenth to kill the
 /// command.
 const MIN_TTL: Duration = Duration::from_secs(1);
+const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix runs the command"))]
 pub(crate) struct RunArgs {
     /// How long the lock stays held after a crash. It does not limit how long the command runs
-    #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "30s")]
-    pub(super) ttl: Duration,
+    /// (default: 30s, or `--max-hold` if that is shorter)
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    ttl: Option<Duration>,
+    /// Stop the command after this long, as if the lock was lost
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    pub(super) max_hold: Option<Duration>,
     /// If the lock is held: exit with 75, wait for it, or exit with 0
     #[arg(long, value_name = "POLICY", default_value = "fail")]
     pub(super) on_conflict: OnConflict,
@@ -49,6 +54,14 @@ pub(crate) struct RunArgs {
     /// The program and its arguments. For a pipeline, write sh -c '…'
     #[arg(last = true, required = true)]
     pub(super) command: Vec<OsString>,
+}
+
+#[cfg_attr(not(unix), allow(dead_code, reason = "only Unix runs the command"))]
+impl RunArgs {
+    pub(super) fn ttl(&self) -> Duration {
+        self.ttl
+            .unwrap_or(DEFAULT_TTL.min(self.max_hold.unwrap_or(Duration::MAX)))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -70,6 +70,12 @@ pub struct SearchPage {
 pub(crate) trait AllNamespaces: Send + Sync {
     fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>>;
 
+    /// Returns true if the source of fencing tokens for the lock `name` exists. A backend whose
+    /// search for namespaces is cheap need not look.
+    fn has_fences<'a>(&'a self, _name: &'a str) -> BackendFuture<'a, bool> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
+
     /// Reads the named locks in `namespace`, omitting any that are now free.
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>>;
 

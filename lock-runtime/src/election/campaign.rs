@@ -266,7 +266,7 @@ impl Campaign {
     }
 
     fn become_leader(&self, handle: LeaseHandle) {
-        handle.inner().mark_used();
+        handle.inner().set_used(true);
         let mut current = self.handle.lock();
         // Check `resigned` while holding the mutex. Otherwise a concurrent `resign` could run
         // between the check and the assignment, and find no handle to release.

@@ -118,7 +118,7 @@ impl LeaseHandle {
     pub(crate) fn begin_body(&mut self) {
         if self.kind == HandleKind::First {
             self.kind = HandleKind::Running;
-            self.inner().mark_used();
+            self.inner().set_used(true);
             self.shield = self.inner().shield_token();
         }
     }

@@ -430,7 +430,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn hold_at_least_keeps_lock_taken_for_remaining_time() {
         let (backend, handle) = held(&CallOptions::fail().hold_at_least(ms(500)));
-        handle.inner().mark_used();
+        handle.inner().set_used(true);
         sleep(ms(200)).await;
         drop(handle);
         sleep(ms(1)).await;

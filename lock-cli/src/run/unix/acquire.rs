@@ -1,18 +1,23 @@
 //! Connects and acquires the lock, with the conflict policies of the attribute.
 
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockGuard, LockManager, LockRequest};
+use lock_runtime::{LockGuard, LockManager, LockRequest, admin};
 use tokio::time::sleep;
 
 use super::failure::{Failure, say};
 use crate::CliError;
+use crate::holders::owner_and_others;
+use crate::output::{age, duration, printable};
 use crate::run::args::{OnConflict, RunArgs};
 use crate::server::ServerArgs;
 
 /// How long `retry` and `skip` wait for an unavailable server by default, as in the attribute.
 const OUTAGE_WAIT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A wait that is longer than this is reported.
+const SILENT_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) struct Acquirer<'a> {
     args: &'a RunArgs,
@@ -31,6 +36,13 @@ impl<'a> Acquirer<'a> {
     }
 
     pub(super) async fn connect(&self, server: &ServerArgs) -> Result<LockManager, Failure> {
+        let others = server.other_namespaces(&self.args.key).await;
+        if !others.is_empty() {
+            say(format_args!(
+                "warning: the server has locks in {others:?}, but this one is in the new namespace \"lock:\", and \
+                 excludes none of them; pass `--namespace`, or set LOCK_NAMESPACE"
+            ));
+        }
         self.retry_in_outage(async || Ok(server.builder().await?.connect().await?))
             .await
     }
@@ -40,28 +52,57 @@ impl<'a> Acquirer<'a> {
         let request = self.request(locks);
         let guard = match self.args.on_conflict {
             OnConflict::Fail => Some(request.wait(Duration::ZERO).acquire().await?),
-            OnConflict::Retry => Some(request.acquire().await?),
+            OnConflict::Retry => tokio::select! {
+                guard = request.acquire() => Some(guard?),
+                never = self.report_wait(locks) => match never {},
+            },
             OnConflict::Skip => {
                 self.retry_in_outage(async || Ok(request.clone().try_acquire().await?))
                     .await?
             }
         };
+        let Some(guard) = guard else {
+            return Ok(None);
+        };
+        // Until the command starts, the other machines must not skip it.
+        admin::set_used(guard.lease(), false);
         // After a wait, a lease may begin with about a second, which the watchdog would take for a
         // loss.
-        if let Some(guard) = &guard
-            && guard.lease().remaining() < self.args.ttl * 9 / 10
-        {
+        if guard.lease().remaining() < self.args.ttl() * 9 / 10 {
             match guard.extend().await {
                 Err(error) if error.is_lost() => return Err(Failure::TooLate),
                 extended => extended?,
             }
         }
-        Ok(guard)
+        Ok(Some(guard))
+    }
+
+    /// Says once who holds the lock.
+    async fn report_wait(&self, locks: &LockManager) -> Infallible {
+        sleep(SILENT_WAIT).await;
+        let holder = loop {
+            // The acquire reports errors.
+            match locks.inspect(self.args.key.as_str()).await {
+                Ok(Some(holder)) => break holder,
+                Ok(None) | Err(_) => sleep(RETRY_DELAY).await,
+            }
+        };
+        let held_for = holder.since().map(|since| format!(" for {}", duration(age(since))));
+        say(format_args!(
+            "waiting for lock `{}`, held by {}{}",
+            printable(&self.args.key),
+            owner_and_others(&holder),
+            held_for.unwrap_or_default()
+        ));
+        std::future::pending().await
     }
 
     fn request(&self, locks: &LockManager) -> LockRequest {
         let args = self.args;
-        let mut request = locks.lock(args.key.as_str()).name("distributed-lock run").ttl(args.ttl);
+        let mut request = locks
+            .lock(args.key.as_str())
+            .name("distributed-lock run")
+            .ttl(args.ttl());
         if let Some(time) = args.hold_at_least {
             request = request.hold_at_least(time);
         }

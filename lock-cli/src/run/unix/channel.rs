@@ -37,6 +37,8 @@ pub(super) enum Message {
 pub(super) enum Outcome {
     Exited {
         code: u8,
+        /// True if processes of the command were still running, and were stopped.
+        has_left_behind: bool,
     },
     /// The watchdog stopped the command, because the lease was about to expire.
     Stopped,
@@ -116,7 +118,9 @@ impl Message {
             Self::Start { fence } => (1, fence),
             Self::Forward(signal) => (2, signal.as_raw().unsigned_abs().into()),
             Self::Started(pid) => (3, pid.as_raw_nonzero().get().unsigned_abs().into()),
-            Self::Ended(Outcome::Exited { code }) => (4, code.into()),
+            Self::Ended(Outcome::Exited { code, has_left_behind }) => {
+                (if has_left_behind { 8 } else { 4 }, code.into())
+            }
             Self::Ended(Outcome::Stopped) => (5, 0),
             Self::Ended(Outcome::TooLate) => (6, 0),
             Self::Ended(Outcome::NotExecuted { errno }) => (7, errno.unsigned_abs().into()),
@@ -134,7 +138,8 @@ impl Message {
             1 => Self::Start { fence: number },
             2 => Self::Forward(Signal::from_named_raw(signed?)?),
             3 => Self::Started(Pid::from_raw(signed?)?),
-            4 => Self::Ended(Outcome::Exited {
+            4 | 8 => Self::Ended(Outcome::Exited {
+                has_left_behind: tag == 8,
                 code: number.try_into().ok()?,
             }),
             5 => Self::Ended(Outcome::Stopped),

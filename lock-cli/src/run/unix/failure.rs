@@ -38,6 +38,8 @@ pub(super) enum Failure {
          work, and use a longer `--ttl` to outlast longer outages"
     )]
     NotRenewed(String),
+    #[error("the command was stopped, because `--max-hold` was over; check for incomplete work")]
+    MaxHold,
     #[error("the watchdog died, so the command was killed; check for incomplete work")]
     WatchdogDied,
 }
@@ -60,7 +62,7 @@ impl Failure {
             Self::Interrupted(signal) => signals::exit_code(signal.as_raw()),
             Self::NotExecuted(_, Errno::NOENT) => NOT_FOUND,
             Self::NotExecuted(..) => NOT_EXECUTABLE,
-            Self::NotRenewed(_) | Self::WatchdogDied => LOST,
+            Self::NotRenewed(_) | Self::MaxHold | Self::WatchdogDied => LOST,
         })
     }
 }

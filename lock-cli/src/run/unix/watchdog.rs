@@ -101,12 +101,12 @@ impl Watchdog {
             self.next_event().await;
         }
         // Decide now: a command that exits with 0 after our SIGTERM has not finished its work.
-        let exited = self.tree.exit_code().map(|code| Outcome::Exited { code });
-        if !self.tree.reap() && self.remaining() > self.margins.kill {
+        let (code, has_left_behind) = (self.tree.exit_code(), !self.tree.reap());
+        if has_left_behind && self.remaining() > self.margins.kill {
             self.terminate().await;
         }
         self.tree.kill();
-        exited.unwrap_or(Outcome::Stopped)
+        code.map_or(Outcome::Stopped, |code| Outcome::Exited { code, has_left_behind })
     }
 
     /// Asks the processes to exit, and gives them as much time as is safe.

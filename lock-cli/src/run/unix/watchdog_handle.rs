@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
+use std::time::Duration;
 use std::{env, io};
 
 use lock_runtime::Lease;
@@ -23,6 +24,7 @@ pub(super) struct WatchdogHandle {
     channel: Channel,
     tree: ProcessTree,
     margins: Margins,
+    max_hold: Duration,
     terminal: Option<File>,
     state: CommandState,
 }
@@ -48,7 +50,7 @@ impl WatchdogHandle {
         } else {
             env::current_exe()?
         };
-        let ttl = format!("{}ms", args.ttl.as_millis());
+        let ttl = format!("{}ms", args.ttl().as_millis());
         let process = Command::new(program)
             // With another name and group, it escapes most signals that kill or stop the wrapper.
             .arg0("lock-watchdog")
@@ -62,7 +64,8 @@ impl WatchdogHandle {
             process,
             channel,
             tree,
-            margins: Margins::of(args.ttl),
+            margins: Margins::of(args.ttl()),
+            max_hold: args.max_hold.unwrap_or(Duration::MAX),
             terminal,
             state: CommandState::NotRunning,
         })
@@ -71,7 +74,9 @@ impl WatchdogHandle {
     /// Runs the command until none of its processes is left. Returns `None` if the watchdog died.
     pub(super) async fn run(mut self, lease: &Lease, signals: &mut Signals) -> Option<Outcome> {
         self.state = CommandState::Starting;
-        self.send_deadline(lease);
+        // With this deadline, the watchdog sends SIGTERM when `max_hold` is over.
+        let latest = self.max_hold.saturating_add(now() + self.margins.terminate);
+        self.send_deadline(lease, latest);
         self.channel.send(Message::Start {
             fence: lease.fence().into(),
         });
@@ -90,8 +95,7 @@ impl WatchdogHandle {
                 },
                 () = sleep(POLL_INTERVAL) => {}
             }
-            self.send_deadline(lease);
-            if lease.remaining() <= self.margins.take_over {
+            if self.send_deadline(lease, latest).saturating_sub(now()) <= self.margins.take_over {
                 return Some(Outcome::Stopped);
             }
         }
@@ -105,11 +109,13 @@ impl WatchdogHandle {
         }
     }
 
-    fn send_deadline(&self, lease: &Lease) {
+    fn send_deadline(&self, lease: &Lease, latest: Duration) -> Duration {
         // Read the clock first, so that a pause between the two readings makes the deadline
         // earlier.
         let now = now();
-        self.channel.send(Message::Deadline(now + lease.remaining()));
+        let deadline = latest.min(now + lease.remaining());
+        self.channel.send(Message::Deadline(deadline));
+        deadline
     }
 
     fn forward(&self, signal: Signal) {

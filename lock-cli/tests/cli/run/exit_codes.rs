@@ -4,7 +4,7 @@ use lock_tests::process::Piped;
 use lock_tests::server::unused_port;
 use lock_tests::{Proxy, RedisServer};
 
-use super::support::{SHORT_TTL, finish, holding, wrapper};
+use super::support::{SHORT_TTL, finish, holding, script_without_interpreter, wrapper};
 use crate::support::run;
 
 /// Checks that `run ARGUMENTS` prints nothing but a message that contains `text`.
@@ -28,12 +28,43 @@ fn code_is_the_commands_or_128_plus_its_signal() {
 }
 
 #[test]
-fn command_that_cannot_start_is_126_or_127() {
+fn command_that_cannot_start_is_126_or_127_and_keeps_no_lock() {
     let server = RedisServer::start();
     let url = server.url();
     assert_exit(&url, "job -- /etc/passwd", 126, "chmod +x");
+    assert_exit(&url, "job -- /etc", 126, "directory");
     assert_exit(&url, "job -- /no/such/program", 127, "full path");
+    assert_exit(&url, "job -- no-such-program", 127, "full path");
+    assert!(!server.exists("lock:distributed-lock:fences"), "a lock was taken");
+    let script = script_without_interpreter();
+    assert_exit(
+        &url,
+        &format!("--hold-at-least 5m job -- {}", script.display()),
+        127,
+        "cannot run",
+    );
     assert!(!server.exists("lock:job"));
+}
+
+#[test]
+fn max_hold_is_76_only_for_a_longer_command() {
+    let server = RedisServer::start();
+    let url = server.url();
+    assert_exit(&url, "--max-hold 10m job -- true", 0, "");
+    assert_exit(
+        &url,
+        "--max-hold 1s --ttl 30s job -- sleep 600",
+        76,
+        "`--max-hold` was over",
+    );
+    assert!(!server.exists("lock:job"));
+}
+
+#[test]
+fn processes_left_behind_are_reported() {
+    let server = RedisServer::start();
+    let output = run(&server.url(), &["run", "job", "--", "sh", "-c", "sleep 600 &"]);
+    assert!(output.code == 0 && output.errors.contains("left behind"), "{output:?}");
 }
 
 #[test]

@@ -4,12 +4,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::TestDatabase;
 use lock_tests::process::Piped;
 use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, eventually_blocking, until_waited_for};
 use rustix::process::Signal;
 
-use super::support::{CLI, SHORT_TTL, detached, finish, holding, signal, wrapper};
-use crate::support::web_1;
+use super::support::{CLI, SHORT_TTL, detached, finish, holding, script_without_interpreter, signal, wrapper};
+use crate::support::{run, web_1};
 
 const WAIT: &str = "--on-conflict retry --wait forever";
 
@@ -68,7 +69,10 @@ async fn command_does_not_start_with_an_expired_lease() {
     let holder = holding(&url, "");
     // An attempt to start this program would end with 127, however fast a kill followed.
     let mut command = detached(&url, CLI);
-    command.args(format!("run {WAIT} {SHORT_TTL} job -- /no/such/program").split(' '));
+    let script = script_without_interpreter();
+    command
+        .args(format!("run {WAIT} {SHORT_TTL} job --").split(' '))
+        .arg(&script);
     let waiter = Piped::spawn(command);
     until_waited_for(&locks, "job").await;
     let children = Command::new("pgrep").arg(format!("-P{}", waiter.id())).output();
@@ -114,10 +118,13 @@ fn command_outlasts_a_short_outage_and_its_ttl() {
 }
 
 #[test]
-fn hold_at_least_outlasts_the_wrapper() {
+fn hold_at_least_outlasts_a_command_that_has_failed() {
     let server = RedisServer::start();
     let url = server.url();
-    assert_eq!(try_run(&url, "--hold-at-least 5m"), Some(0));
+    assert_eq!(
+        wrapper(&url, "--hold-at-least 5m", "exit 127").status().unwrap().code(),
+        Some(127)
+    );
     assert!(server.ttl("lock:job") > Some(Duration::from_secs(240)));
 }
 
@@ -136,4 +143,36 @@ fn shared_commands_exclude_only_a_writer_in_their_namespace() {
     let _readers = [holding(&url, "--shared"), holding(&url, "--shared")];
     assert_eq!(try_run(&url, ""), Some(75));
     assert_eq!(try_run(&url, "--namespace shop:"), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_wait_names_the_holder_once() {
+    let server = RedisServer::start();
+    let guard = web_1(&server).await.lock("job").acquire().await.unwrap();
+    let mut waiter = detached(&server.url(), "sh");
+    waiter.args(["-c", &format!("exec '{CLI}' run {WAIT} job -- true 2>&1")]);
+    let mut waiter = Piped::spawn(waiter);
+    eventually_blocking("a line", TIMEOUT * 2, || !waiter.lines().is_empty());
+    assert!(waiter.line().contains("waiting for lock `job`, held by web-1 for "));
+    guard.release().await.unwrap();
+    assert!(waiter.finish().1.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unused_default_namespace_gets_a_warning_and_one_scan() {
+    let (server, database) = (RedisServer::start(), TestDatabase::new());
+    let errors = |url: &str, options: &[&str]| run(url, &[&["run"], options, &["job", "--", "true"]].concat()).errors;
+    for url in [server.url(), database.url()] {
+        let application = LockManager::builder().url(&url).namespace("shop:").connect();
+        application.await.unwrap().lock("job").run(async {}).await.unwrap();
+        assert_eq!(errors(&url, &["--namespace", "other:"]), "");
+        let warning = errors(&url, &[]);
+        assert!(
+            warning.contains("shop:") && warning.contains("--namespace"),
+            "{warning}"
+        );
+    }
+    server.cli(&["CONFIG", "RESETSTAT"]);
+    assert_eq!(errors(&server.url(), &[]), "");
+    assert!(!server.cli(&["INFO", "commandstats"]).contains("cmdstat_scan"));
 }

@@ -1,6 +1,7 @@
 //! Helpers for `run`: wrappers without a terminal, and a command that is hard to stop.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use lock_runtime::LockManager;
 use lock_tests::process::Piped;
 use lock_tests::{TIMEOUT, eventually_blocking};
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
+use tempfile::{TempDir, TempPath};
 
 pub(super) const CLI: &str = env!("CARGO_BIN_EXE_distributed-lock");
 /// Leaves a busy machine 400 ms between SIGKILL and the end of the lease.
@@ -36,6 +37,16 @@ pub(super) fn holding(url: &str, options: &str) -> Piped {
     let mut wrapper = Piped::spawn(wrapper(url, options, "echo ready; exec cat"));
     assert_eq!(wrapper.line(), "ready");
     wrapper
+}
+
+/// Returns an executable file whose start fails with 127.
+pub(super) fn script_without_interpreter() -> TempPath {
+    let executable = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(0o755))
+        .tempfile();
+    let path = executable.unwrap().into_temp_path();
+    fs::write(&path, "#!/no/such/interpreter\n").unwrap();
+    path
 }
 
 /// Closes the input, and waits for the exit code.

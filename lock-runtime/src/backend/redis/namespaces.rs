@@ -7,7 +7,10 @@ use futures_util::stream::{BoxStream, TryStreamExt};
 
 use super::RedisBackend;
 use super::admin::new_names;
-use crate::backend::{AllNamespaces, Backend, BackendFuture, BackendResult, HeldLock, Search, SearchPage};
+use super::client::batch::command;
+use crate::backend::{
+    AllNamespaces, Backend, BackendFuture, BackendResult, HeldLock, REPLY_TIMEOUT, Search, SearchPage,
+};
 use crate::key::RESERVED_PREFIX;
 
 const SIGNS_OF_USE: [&str; 3] = ["fence", "schedule:", "{queue:"];
@@ -48,6 +51,10 @@ impl AllNamespaces for RedisBackend {
         pages(wanted, new_names(self.scan_keys(pattern(wanted))))
     }
 
+    fn has_fences<'a>(&'a self, name: &'a str) -> BackendFuture<'a, bool> {
+        Box::pin(self.exists_beside(name, self.names().fences(name)))
+    }
+
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {
         Box::pin(async move {
             let held = self.in_namespace(namespace).read_locks(names).await?;
@@ -57,5 +64,14 @@ impl AllNamespaces for RedisBackend {
 
     fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend> {
         Arc::new(self.in_namespace(namespace))
+    }
+}
+
+impl RedisBackend {
+    pub(super) async fn exists_beside(&self, lock: &str, key: String) -> BackendResult<bool> {
+        let reply = self
+            .run_beside_lock(lock, &command(("EXISTS", key)), REPLY_TIMEOUT)
+            .await?;
+        Ok(reply == redis::Value::Int(1))
     }
 }

@@ -318,8 +318,8 @@ impl LeaseInner {
         }
     }
 
-    pub(crate) fn mark_used(&self) {
-        self.is_used.store(true, Ordering::Release);
+    pub(crate) fn set_used(&self, is_used: bool) {
+        self.is_used.store(is_used, Ordering::Release);
     }
 
     pub(crate) fn after_release(&self) -> AfterRelease {

@@ -124,6 +124,16 @@ impl AllNamespaces for RedlockBackend {
         namespaces::pages(wanted, new_names(merged(&self.0, scans.collect())))
     }
 
+    fn has_fences<'a>(&'a self, name: &'a str) -> BackendFuture<'a, bool> {
+        let lookups = self
+            .0
+            .members
+            .iter()
+            .map(|member| member.exists_beside(name, member.names().fence_counter()));
+        let found = FuturesUnordered::from_iter(lookups).any(|found| ready(matches!(found, Ok(true))));
+        Box::pin(async { Ok(found.await) })
+    }
+
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {
         Box::pin(async move { self.0.in_namespace(namespace).read_page(names).await })
     }
