@@ -1,6 +1,6 @@
 //! Sends the requests of a connection in order, without waiting for earlier replies.
 //!
-//! On a quiet connection, the requesting thread writes at once, which saves a thread switch. That
+//! On a quiet connection, a caller's thread writes at once, which saves a thread switch. That
 //! write never blocks. A task on the background thread, the *driver*, writes all other requests in
 //! batches, and reads the replies. The `redis` crate logs in, and parses each reply.
 
@@ -12,6 +12,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker, ready};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
@@ -42,6 +43,9 @@ struct Shared {
     /// Has the error once the connection is broken.
     queue: Mutex<RedisResult<Queue>>,
     driver: AtomicWaker,
+    driver_thread: ThreadId,
+    /// True if the driver has something to write.
+    has_work: AtomicBool,
     is_closing: AtomicBool,
     /// The number of batches that received replies, even if their callers have stopped waiting.
     answered: AtomicU64,
@@ -83,6 +87,8 @@ impl Multiplexer {
             socket: Mutex::default(),
             queue: Mutex::new(Ok(Queue::default())),
             driver: AtomicWaker::new(),
+            driver_thread: thread::current().id(),
+            has_work: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             answered: AtomicU64::new(0),
             is_script_cached: AtomicBool::new(false),
@@ -117,10 +123,11 @@ impl Multiplexer {
             queue.operations += 1;
             queue.operations <= QUIET_OPERATIONS
         });
+        let saves_switch = is_quiet && thread::current().id() != shared.driver_thread;
         // A write that is blocked replaces the driver's waker, so the driver must poll again.
         let mut without_waker = Context::from_waker(Waker::noop());
-        if !is_quiet || !matches!(shared.poll_write(&mut without_waker), Poll::Ready(Ok(()))) {
-            shared.driver.wake();
+        if !saves_switch || !matches!(shared.poll_write(&mut without_waker), Poll::Ready(Ok(()))) {
+            shared.wake_driver();
         }
         let error = || {
             shared
@@ -152,11 +159,16 @@ impl Multiplexer {
 impl Drop for Owner {
     fn drop(&mut self) {
         self.0.is_closing.store(true, Ordering::Release);
-        self.0.driver.wake();
+        self.0.wake_driver();
     }
 }
 
 impl Shared {
+    fn wake_driver(&self) {
+        self.has_work.store(true, Ordering::Release);
+        self.driver.wake();
+    }
+
     fn finish_batch(&self, queue: &mut Queue) {
         let is_script_cached = self.is_script_cached.load(Ordering::Relaxed);
         let pending = queue.batch.finish(&mut queue.output.bytes, is_script_cached);
@@ -214,23 +226,29 @@ struct Driver(Arc<Shared>);
 
 impl Driver {
     async fn run(self) {
-        let (shared, mut read) = (&self.0, pin!(self.read()));
+        let (mut read, mut write) = (pin!(self.read()), pin!(self.write()));
         let ended = poll_fn(|context| {
-            shared.driver.register(context.waker());
-            let is_closing = shared.is_closing.load(Ordering::Acquire);
+            self.0.driver.register(context.waker());
             // Read also while a write is blocked, because the server may be blocked on its reply.
             let _pending = read.as_mut().poll(context)?;
-            ready!(shared.poll_write(context))?;
-            if !is_closing {
-                return Poll::Pending;
-            }
-            unless_closed(&mut shared.socket.lock().stream)?
-                .poll_shutdown(context)
-                .map_err(RedisError::from)
+            write.as_mut().poll(context).map_err(RedisError::from)
         });
         if let Err(error) = ended.await {
-            shared.close(error);
+            self.0.close(error);
         }
+    }
+
+    async fn write(&self) -> io::Result<()> {
+        let (shared, mut is_closing) = (&self.0, false);
+        while !is_closing {
+            let take_work = || shared.has_work.swap(false, Ordering::AcqRel).then_some(());
+            poll_fn(|_| take_work().map_or(Poll::Pending, Poll::Ready)).await;
+            // Let the other tasks of this thread add their requests to the batch.
+            tokio::task::yield_now().await;
+            is_closing = shared.is_closing.load(Ordering::Acquire);
+            poll_fn(|context| shared.poll_write(context)).await?;
+        }
+        poll_fn(|context| unless_closed(&mut shared.socket.lock().stream)?.poll_shutdown(context)).await
     }
 
     async fn read(&self) -> RedisResult<Infallible> {
@@ -325,7 +343,8 @@ mod tests {
     async fn driver_finishes_blocked_write_of_unpolled_caller() {
         let ((connection, mut server), written) = (connection().await, Arc::new(Notify::new()));
         let commands = [cmd(&"A".repeat(1_000)), cmd("B")];
-        let _unpolled = connection.send(Operation::Commands(&commands[..1]), Some(Arc::clone(&written)));
+        let send = || connection.send(Operation::Commands(&commands[..1]), Some(Arc::clone(&written)));
+        let _unpolled = thread::scope(|scope| scope.spawn(send).join().unwrap());
         let second = connection.send(Operation::Commands(&commands[1..]), None);
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(written.notified().now_or_never(), None);
