@@ -47,7 +47,7 @@ pub(crate) fn explain(error: Error) -> StoreError {
         (Some(1665), _) => permanent(USE_ROW_FORMAT),
         // A failover ends this state.
         (Some(1290 | 1792 | 1836), _) => transient(USE_PRIMARY),
-        // See `CLOCK`.
+        // The overflow that `CLOCK` provokes.
         (Some(1690), _) => read_only(),
         (Some(1040 | 1203 | 1226), _) => transient("allow 16 connections for each process that uses locks"),
         (Some(LOCK_WAIT_TIMEOUT), _) => transient("end the transaction or backup that blocks the lock tables"),

@@ -33,7 +33,7 @@ use crate::sql::LOCKS;
 /// The sixteenth session is for the login that looks for stalled ones.
 const SESSIONS: usize = 15;
 /// The most connections that each [`Class`] uses at a time.
-const SHARES: [usize; 4] = [4, 8, 3, 1];
+const SHARES: [usize; 5] = [4, 2, 8, 2, 1];
 /// The requests of a message run one after the other, so this limits the delay of the last one.
 const MAX_REQUESTS: usize = 32;
 /// A connection that is silent for this long counts as dead.
@@ -51,7 +51,7 @@ const MAX_IDLE: Duration = Duration::from_secs(50);
 pub(crate) struct Pool {
     options: MySqlConnectOptions,
     /// One queue for each [`Class`].
-    queues: [Queue; 4],
+    queues: [Queue; 5],
     sessions: Arc<Semaphore>,
     /// The permit for the sixteenth session.
     spare: Arc<Semaphore>,
@@ -66,8 +66,10 @@ pub(crate) struct Pool {
 #[derive(Clone, Copy)]
 pub(crate) enum Class {
     Renewal,
+    /// A renewal whose row was locked.
+    BlockedRenewal,
     Other,
-    /// A write whose row was locked.
+    /// Another write whose row was locked.
     Blocked,
     Sweep,
 }
@@ -144,6 +146,7 @@ impl Pool {
         let probe = format!("SELECT 1 FROM {LOCKS} WHERE name = {key} FOR UPDATE NOWAIT;");
         match self.request(class, Some(probe), statements).await? {
             Some(reply) => Ok(reply),
+            None if matches!(class, Class::Renewal) => self.send(Class::BlockedRenewal, statements).await,
             None => self.send(Class::Blocked, statements).await,
         }
     }
@@ -178,7 +181,13 @@ impl Pool {
         for (session, _) in idle.extract_if(.., |(_, used)| used.elapsed() > MAX_IDLE) {
             tokio::spawn(session.connection.close());
         }
-        for class in [Class::Renewal, Class::Other, Class::Blocked, Class::Sweep] {
+        for class in [
+            Class::Renewal,
+            Class::BlockedRenewal,
+            Class::Other,
+            Class::Blocked,
+            Class::Sweep,
+        ] {
             let queue = self.queue(class);
             while queue.has_requests()
                 && let Ok(share) = Arc::clone(&queue.share).try_acquire_owned()
@@ -243,7 +252,7 @@ impl Pool {
         });
     }
 
-    /// Without a permit, this takes that of an abandoned session that has ended.
+    /// Without a permit, this takes the permit of an abandoned session that has ended.
     async fn log_in(&self, permit: Option<OwnedSemaphorePermit>) -> Result<Session, StoreError> {
         let mut connection = Connection::open(&self.options).await?;
         if permit.is_none() {
@@ -259,9 +268,10 @@ impl Pool {
         Ok(Session { connection, permit })
     }
 
-    /// After a failed login, the requests wait for any session that is in use or being opened.
+    /// Fails the waiting requests after a failed login, unless there is a session to wait for.
     fn fail_unless_connected(&self, error: &StoreError) {
-        if self.sessions.available_permits() + lock(&self.abandoned).len() < SESSIONS {
+        let is_in_use = |(queue, share): (&Queue, usize)| queue.share.available_permits() < share;
+        if !lock(&self.idle).is_empty() || self.queues.iter().zip(SHARES).any(is_in_use) {
             return;
         }
         let copy = if error.is_permanent() {
@@ -319,12 +329,13 @@ impl Queue {
         }
         let texts: Vec<_> = sent.iter().map(|request| request.text.as_str()).collect();
         let (mut results, mut reply) = (connection.stream(texts.join(";")), Reply::default());
+        let (mut limit, later_limit) = match class {
+            Class::Renewal => (PROBE_TIMEOUT, REPLY_TIMEOUT),
+            Class::Sweep => (SWEEP_TIMEOUT, SWEEP_TIMEOUT),
+            _ => (REPLY_TIMEOUT, REPLY_TIMEOUT),
+        };
         let error = loop {
-            let limit = match class {
-                Class::Renewal if sent.front().is_some_and(|first| first.is_probing) => PROBE_TIMEOUT,
-                Class::Sweep => SWEEP_TIMEOUT,
-                _ => REPLY_TIMEOUT,
-            };
+            let limit = mem::replace(&mut limit, later_limit);
             match (timeout(limit, results.try_next()).await, sent.front_mut()) {
                 (Ok(Ok(Some(Either::Right(row)))), _) => reply.rows.push(row),
                 (Ok(Ok(Some(Either::Left(_)))), Some(first)) if first.is_probing => {

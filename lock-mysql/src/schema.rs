@@ -45,7 +45,10 @@ pub(crate) async fn prepare(connection: &mut Connection) -> Result<(), StoreErro
              DELETE FROM {table} WHERE FALSE;"
         )
     });
-    let probes = format!("{} UPDATE {STATE} SET least_fence = 0 WHERE FALSE", probes.concat());
+    let probes = format!(
+        "{} INSERT INTO {STATE} SELECT * FROM {STATE} WHERE FALSE; UPDATE {STATE} SET least_fence = 0 WHERE FALSE",
+        probes.concat()
+    );
     run(connection, probes).await.map(drop).map_err(explain)
 }
 
@@ -56,7 +59,7 @@ async fn versions(connection: &mut Connection) -> Result<Option<(i64, i64)>, Sto
         Err(error) if number(&error) == Some(NO_SUCH_TABLE) => return Ok(None),
         rows => rows.map_err(explain)?,
     };
-    // If the tables were emptied, the next sweep puts the row back.
+    // If the tables were emptied, the next deletion of a lock puts the row back.
     let versions = rows.first().map(|row| Ok((column(row, 0)?, column(row, 1)?)));
     versions.unwrap_or(Ok((VERSION, VERSION))).map(Some)
 }

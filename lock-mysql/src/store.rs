@@ -60,6 +60,7 @@ impl MySqlStore {
     ///
     /// - the URL, the login or the database is wrong;
     /// - the user may not create or change the tables of [`SCHEMA`](crate::SCHEMA);
+    /// - the port is the one on which MySQL Router splits reads and writes;
     /// - the tables need a newer version of this crate;
     /// - the server has `binlog_format=STATEMENT`, or is one of several primaries of a group.
     ///
@@ -74,7 +75,7 @@ impl MySqlStore {
             let mut connection = Connection::open(&options).await?;
             schema::prepare(&mut connection).await?;
             connection.warn_of_risks().await?;
-            let sweeper = Sweeper::new(&mut connection).await;
+            let sweeper = Sweeper::new(&mut connection).await?;
             // This socket belongs to the caller's runtime, which may block and delay a renewal.
             connection.close().await;
             Ok(sweeper)
@@ -208,8 +209,8 @@ impl LockStore for MySqlStore {
                 "UPDATE {VALUES} SET value = {value}, expires = {expiry}
                  WHERE name = {key} AND value = {old} AND expires > {CLOCK}"
             )],
-            // A duplicate that is changed counts as two rows, so it gets one more microsecond. The
-            // variable keeps a large value from being sent twice.
+            // An unchanged duplicate would count as one row, like an insert. `+ 1` makes it two.
+            // The variable keeps a large value from being sent twice.
             None => vec![
                 format!("SET @value = {value}"),
                 format!(

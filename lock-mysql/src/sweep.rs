@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::store::StoreError;
-use sqlx::mysql::MySqlRow;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -31,16 +30,14 @@ pub(crate) struct Sweeper {
 }
 
 impl Sweeper {
-    /// Deletes one batch at once, because the process may end before a task could do that.
-    pub(crate) async fn new(connection: &mut Connection) -> Self {
-        let has_more = delete_batch(Via::Connection(connection))
-            .await
-            .inspect_err(warn)
-            .unwrap_or(false);
-        Self {
-            delay: if has_more { Duration::ZERO } else { INTERVAL },
+    /// If there is work, the task will begin with it, because the process may end within a minute.
+    /// This only reads, so that a server whose commits stall gets no session for each `connect`.
+    pub(crate) async fn new(connection: &mut Connection) -> Result<Self, StoreError> {
+        let rows = connection.run(select_old(1).join(";")).await.map_err(explain)?;
+        Ok(Self {
+            delay: if rows.len() > 1 { Duration::ZERO } else { INTERVAL },
             task: Mutex::default(),
-        }
+        })
     }
 
     /// Starts the task on the current runtime, unless it runs.
@@ -63,35 +60,26 @@ impl Drop for Sweeper {
 async fn sweep_forever(pool: Arc<Pool>, delay: Duration) {
     sleep(delay).await;
     loop {
-        while delete_batch(Via::Pool(&pool)).await.inspect_err(warn).unwrap_or(false) {}
+        while delete_batch(&pool).await.inspect_err(warn).unwrap_or(false) {}
         sleep(INTERVAL).await;
     }
 }
 
-enum Via<'a> {
-    Connection(&'a mut Connection),
-    Pool(&'a Arc<Pool>),
-}
-
-impl Via<'_> {
-    async fn run(&mut self, statements: &[String]) -> Result<Vec<MySqlRow>, StoreError> {
-        match self {
-            Self::Connection(connection) => connection.run(statements.join(";")).await.map_err(explain),
-            Self::Pool(pool) => Ok(pool.send(Class::Sweep, statements).await?.rows),
-        }
-    }
+/// Selects the names of old locks and values, each with whether it is a lock, and then the time
+/// before which a row is old.
+fn select_old(limit: usize) -> [String; 4] {
+    [
+        format!("SET @cut = {CLOCK} - {}", GRACE.as_micros()),
+        format!("SELECT name, TRUE FROM {LOCKS} WHERE expires < @cut AND fence < @cut LIMIT {limit}"),
+        format!("SELECT name, FALSE FROM {VALUES} WHERE expires < @cut LIMIT {limit}"),
+        "SELECT @cut".to_owned(),
+    ]
 }
 
 /// Returns true if there may be more to delete. It selects the names first, because a `DELETE` that
 /// searches would lock rows that are in use.
-async fn delete_batch(mut via: Via<'_>) -> Result<bool, StoreError> {
-    let select = [
-        format!("SET @cut = {CLOCK} - {}", GRACE.as_micros()),
-        format!("SELECT name, TRUE FROM {LOCKS} WHERE expires < @cut AND fence < @cut LIMIT {BATCH}"),
-        format!("SELECT name, FALSE FROM {VALUES} WHERE expires < @cut LIMIT {BATCH}"),
-        "SELECT @cut".to_owned(),
-    ];
-    let mut rows = via.run(&select).await?;
+async fn delete_batch(pool: &Arc<Pool>) -> Result<bool, StoreError> {
+    let mut rows = pool.send(Class::Sweep, &select_old(BATCH)).await?.rows;
     let cut: i64 = column(&rows.pop().ok_or_else(no_reply)?, 0)?;
     let (mut locks, mut values) = (Vec::new(), Vec::new());
     for row in rows {
@@ -121,7 +109,7 @@ async fn delete_batch(mut via: Via<'_>) -> Result<bool, StoreError> {
         ));
     }
     if !delete.is_empty() {
-        via.run(&delete).await?;
+        pool.send(Class::Sweep, &delete).await?;
     }
     Ok(locks.len() == BATCH || values.len() == BATCH)
 }

@@ -65,23 +65,47 @@ async fn renewals_go_first_under_a_connection_limit() {
     let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(40));
     let store = connect(&url(proxy.port()).replace("tester", "shop")).await;
     store.try_acquire("held", "token", TTL).await.unwrap();
+    let mut blocker = MySqlConnection::connect(&server.url()).await.unwrap();
+    blocker
+        .execute("BEGIN; SELECT * FROM distributed_lock_locks FOR UPDATE")
+        .await
+        .unwrap();
     let answered = Cell::new(0);
-    let reads = join_all((0..1_000).map(async |_| {
+    let reads = join_all((0..20_000).map(async |_| {
         store.now().await.unwrap();
         answered.set(answered.get() + 1);
     }));
     let renewal = async {
         eventually("the first reads", TIMEOUT, async || answered.get() > 0).await;
-        let before = answered.get();
-        assert_eq!(store.renew("held", "token", TTL).await.unwrap(), Ownership::Held);
-        // A few messages of 32 reads may end meanwhile.
-        assert!(
-            answered.get() - before < 500,
-            "{} reads came first",
-            answered.get() - before
-        );
+        // This renewal needs a second message, because its row is locked at first.
+        let unblock = async {
+            let waits = "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'UPDATE%'";
+            eventually("the renewal waits", TIMEOUT, async || sql(&server, waits).await > 0).await;
+            blocker.execute("COMMIT").await.unwrap();
+        };
+        let renew = eventually("a renewal", TIMEOUT, async || {
+            store.renew("held", "token", TTL).await.is_ok()
+        });
+        tokio::join!(unblock, renew);
     };
-    tokio::join!(reads, renewal);
+    tokio::select! {
+        () = renewal => {}
+        _ = reads => panic!("all reads came first"),
+    }
+}
+
+#[tokio::test]
+async fn overlapping_logins_report_their_error() {
+    let server = MySqlServer::start();
+    let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(150));
+    let store = connect(&url(proxy.port())).await;
+    sql(&server, "SET GLOBAL read_only = ON").await;
+    let renewal = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        store.renew("key", "token", TTL).await
+    };
+    let (read, renewal) = within(TIMEOUT, "both errors", async { tokio::join!(store.now(), renewal) }).await;
+    assert!(read.is_err() && renewal.is_err());
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use crate::{TTL, connect, sql};
 async fn demoted_primary_grants_and_answers_nothing() {
     let server = MySqlServer::start();
     let rows = "SELECT (SELECT SUM(expires) FROM distributed_lock_locks) + SUM(expires) FROM distributed_lock_values";
-    for request in 0..12 {
+    for request in 0..13 {
         let store = connect(&server.url()).await;
         store.try_acquire("held", "token", TTL).await.unwrap();
         store.compare_and_set("held", None, Some(("old", TTL))).await.unwrap();
@@ -32,6 +32,7 @@ async fn demoted_primary_grants_and_answers_nothing() {
             8 => store.compare_and_set("free", None, Some(("new", TTL))).await.err(),
             9 => store.compare_and_set("held", Some("old"), None).await.err(),
             10 => store.compare_and_set("free", Some("old"), None).await.err(),
+            11 => store.renew("held", "other", TTL).await.err(),
             _ => store.now().await.err(),
         };
         let error = error.unwrap_or_else(|| panic!("request {request} was answered"));

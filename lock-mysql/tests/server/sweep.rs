@@ -12,8 +12,14 @@ const TWO_MINUTES_LATER: &str =
     UPDATE distributed_lock_values SET expires = expires - 120000000";
 const ROWS: &str = "SELECT (SELECT COUNT(*) FROM distributed_lock_locks) + COUNT(*) FROM distributed_lock_values";
 
+async fn sweep_all(server: &MySqlServer, url: &str) {
+    let store = connect(url).await;
+    store.now().await.unwrap();
+    eventually("no rows", TIMEOUT, async || sql(server, ROWS).await == 0).await;
+}
+
 #[tokio::test]
-async fn connect_deletes_a_batch_and_a_task_deletes_the_rest() {
+async fn old_rows_are_deleted_after_the_first_request() {
     let server = MySqlServer::start();
     let store = connect(&server.url()).await;
     let write = async |key: String, ttl| {
@@ -29,7 +35,7 @@ async fn connect_deletes_a_batch_and_a_task_deletes_the_rest() {
     sql(&server, TWO_MINUTES_LATER).await;
 
     let store = connect(&server.url()).await;
-    assert_eq!(sql(&server, ROWS).await, 2 * 601);
+    assert_eq!(sql(&server, ROWS).await, 2 * 1_101, "`connect` has written");
     store.now().await.unwrap();
     eventually("only the live rows", TIMEOUT, async || sql(&server, ROWS).await == 2).await;
     assert!(store.inspect("live").await.unwrap().is_some() && store.get("live").await.unwrap().is_some());
@@ -46,8 +52,7 @@ async fn fencing_token_of_a_deleted_key_increases_despite_the_clock() {
         &format!("{TWO_MINUTES_LATER}; SELECT fence FROM distributed_lock_locks"),
     )
     .await;
-    connect(&server.url()).await;
-    assert_eq!(sql(&server, ROWS).await, 0);
+    sweep_all(&server, &server.url()).await;
     // Moving the stored times forward has the same effect as setting the clock back.
     let hour = 3_600_000_000;
     sql(
@@ -69,6 +74,6 @@ async fn emptied_tables_work_and_get_their_state_back() {
     assert!(store.try_acquire("key", "second", TTL / 60).await.unwrap() > first);
     let user = "CREATE USER shop; GRANT SELECT, INSERT, UPDATE, DELETE ON test.* TO shop";
     sql(&server, &format!("{user}; {TWO_MINUTES_LATER}")).await;
-    connect(&server.url().replace("tester", "shop")).await;
+    sweep_all(&server, &server.url().replace("tester", "shop")).await;
     assert!(sql(&server, "SELECT least_fence FROM distributed_lock_state").await > 0);
 }
