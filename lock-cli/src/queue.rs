@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use lock_runtime::jobs::JobState::{Dead, Delayed, Due, Running, Scheduled, Unsupported};
@@ -39,6 +39,8 @@ const COUNT_TITLES: [&str; 8] = [
 #[derive(Default)]
 pub(crate) struct Overview {
     pub(crate) counts: Vec<(String, QueueCounts)>,
+    /// The namespaces in which a job is overdue and none runs, each with what to tell the operator.
+    pub(crate) problems: Vec<(String, String)>,
     /// Failing jobs first, then the oldest.
     pub(crate) unfinished: Vec<Unfinished>,
     /// The next one first.
@@ -60,12 +62,13 @@ impl Overview {
             }
             // Only the first job of a key can have begun. Asking the server for that job would make
             // Redis walk through all jobs of the key.
-            let mut first_jobs = BTreeMap::new();
+            let (mut first_jobs, mut lease_ends) = (BTreeMap::new(), Vec::new());
             for state in [Running, Unsupported, Delayed, Due] {
                 let searched = search(&queue, state, |job| {
                     if job.attempts_made() > 0 || matches!(job.state(), Running | Unsupported) {
                         first_jobs.insert(job.key().as_str().to_owned(), FirstJob::new(&job));
                     }
+                    lease_ends.extend(job.lease_expires_at());
                     // A job that has changed its state meanwhile is found twice.
                     jobs.retain(|(_, _, ticket), _| *ticket != job.ticket());
                     jobs.insert(order(&job), job);
@@ -86,12 +89,21 @@ impl Overview {
             all.scheduled.extend(later.into_iter().map(|job| (name.clone(), job)));
             let letters = queue.list(Dead, 0, MAX_LISTED).await?;
             all.dead.extend(letters.into_iter().map(|job| (name.clone(), job)));
+            all.problems
+                .extend(problem(&counts, &lease_ends).map(|text| (name.clone(), text)));
             all.counts.push((name, counts));
         }
         all.unfinished.sort_by_key(|unfinished| order(&unfinished.job));
         all.scheduled.sort_by_key(|(_, job)| job.next_attempt_at());
         all.dead.sort_by_key(|(_, job)| Reverse(job.died_at()));
         Ok(all)
+    }
+
+    pub(crate) fn counts_json(&self) -> impl Iterator<Item = Value> {
+        self.counts.iter().map(|(namespace, counts)| {
+            let problem = self.problems.iter().find(|(name, _)| name == namespace);
+            counts_json(namespace, counts, problem.map(|(_, text)| text.as_str()))
+        })
     }
 }
 
@@ -112,7 +124,7 @@ pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliErro
     let jobs = Overview::read(server).await?;
     let (counts, scheduled, dead) = (&jobs.counts, &jobs.scheduled, &jobs.dead);
     if as_json {
-        let counts = counts.iter().map(counts_json);
+        let counts = jobs.counts_json();
         let dead = dead.iter().map(|(namespace, job)| dead_letter_json(namespace, job));
         counts
             .chain(jobs.unfinished.iter().map(Unfinished::json))
@@ -123,10 +135,8 @@ pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliErro
         eprintln!("there are no jobs {server}");
     } else {
         Table::new(COUNT_TITLES).print(counts.iter().map(counts_row))?;
-        for (namespace, counts) in counts {
-            if let Some(problem) = problem(counts) {
-                print_line(format!("\nProblem in {namespace:?}: {problem}"))?;
-            }
+        for (namespace, problem) in &jobs.problems {
+            print_line(format!("\nProblem in {namespace:?}: {problem}"))?;
         }
         let total = |count: fn(&QueueCounts) -> u64| counts.iter().map(|(_, counts)| count(counts)).sum();
         let heading = "Unfinished jobs, failing ones first, then the oldest";
@@ -256,7 +266,7 @@ fn count_unfinished(counts: &QueueCounts) -> u64 {
     counts.due + counts.delayed + counts.running + counts.unsupported
 }
 
-pub(crate) fn counts_json((namespace, counts): &(String, QueueCounts)) -> Value {
+fn counts_json(namespace: &str, counts: &QueueCounts, problem: Option<&str>) -> Value {
     json!({
         "namespace": namespace,
         "due": counts.due,
@@ -266,14 +276,17 @@ pub(crate) fn counts_json((namespace, counts): &(String, QueueCounts)) -> Value 
         "unsupported": counts.unsupported,
         "dead": counts.dead,
         "scheduled": counts.scheduled,
-        "problem": problem(counts),
+        "problem": problem,
     })
 }
 
-fn problem(counts: &QueueCounts) -> Option<String> {
-    let due_for = counts
-        .oldest_due
-        .filter(|due_for| *due_for > STUCK_AFTER && counts.running == 0)?;
+/// A job counts as running until a worker takes it over, so one whose lease has ended is due.
+fn problem(counts: &QueueCounts, lease_ends: &[SystemTime]) -> Option<String> {
+    let overdue = || lease_ends.iter().map(|end| age(*end));
+    let due_for = overdue().chain(counts.oldest_due).max()?;
+    if due_for <= STUCK_AFTER || overdue().any(|time| time.is_zero()) {
+        return None;
+    }
     Some(format!(
         "a job has been due for {}, and none is running; check that a worker runs, and that the job's lock is free",
         duration(due_for)

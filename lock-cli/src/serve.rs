@@ -32,7 +32,7 @@ use tokio::time::timeout;
 
 use crate::holders::Held;
 use crate::output::print_line;
-use crate::queue::{Overview, Unfinished, counts_json, dead_letter_json, scheduled_json};
+use crate::queue::{Overview, Unfinished, dead_letter_json, scheduled_json};
 use crate::schedules::{self, Scheduled};
 use crate::server::Server;
 use crate::watch::oldest;
@@ -178,7 +178,7 @@ impl Site {
             "allow_changes": self.allow_changes,
             "lock_count": count,
             "locks": locks.iter().map(|held| self.shown(held)).collect::<Vec<_>>(),
-            "queues": Value::from_iter(jobs.counts.iter().map(counts_json)),
+            "queues": Value::from_iter(jobs.counts_json()),
             "jobs": Value::from_iter(jobs.unfinished.iter().map(Unfinished::json)),
             "scheduled_jobs": Value::from_iter(jobs.scheduled.iter().map(|(name, job)| scheduled_json(name, job))),
             "dead_letters": Value::from_iter(dead_letters),

@@ -52,8 +52,8 @@ impl Namespaces {
         self.all.search(wanted).map_err(unavailable).boxed()
     }
 
-    /// Returns true if a lookup shows that the manager's namespace is in use, near the lock `name`.
-    /// Otherwise only a [`search`](Self::search) can tell.
+    /// Returns true if one lookup shows that the manager's namespace is in use. In a cluster, it
+    /// looks in the slot of the lock `name`. After false, only a [`search`](Self::search) can tell.
     pub async fn has_fences(&self, name: &str) -> Result<bool, LockError> {
         self.all.has_fences(name).await.map_err(unavailable)
     }

@@ -191,6 +191,13 @@ async fn page_and_queue_name_overdue_job_without_worker() {
     client.batch_execute(earlier).await.unwrap();
 
     assert!(run(&url, &["queue"]).line("Problem").contains("none is running"));
+    // The time of a running job is the end of its lease.
+    for (lease, is_problem) in [("7 min", false), ("-7 min", true)] {
+        let run_by =
+            format!("UPDATE distributed_lock.job SET state = 'running', state_at = now() + interval '{lease}'");
+        client.batch_execute(&run_by).await.unwrap();
+        assert_eq!(run(&url, &["queue"]).output.contains("Problem"), is_problem);
+    }
     let (served, browser) = (serve_url(&url, &[]), Browser::start(1000, 800, "light").await);
     browser.client.goto(&served.url).await.unwrap();
     until_in(&browser.client, "problems", "none is running").await;

@@ -71,6 +71,14 @@ impl WatchdogHandle {
         })
     }
 
+    /// Fails if the watchdog has died, as it may during a long wait.
+    pub(super) fn check(&mut self) -> io::Result<()> {
+        let ended = self.process.try_wait()?;
+        ended.map_or(Ok(()), |status| {
+            Err(io::Error::other(format!("it has ended with {status}")))
+        })
+    }
+
     /// Runs the command until none of its processes is left. Returns `None` if the watchdog died.
     pub(super) async fn run(mut self, lease: &Lease, signals: &mut Signals) -> Option<Outcome> {
         self.state = CommandState::Starting;

@@ -37,9 +37,10 @@ async fn run(server: &ServerArgs, args: &RunArgs) -> Result<ExitCode, Failure> {
     find(&args.command[0]).map_err(|errno| Failure::NotExecuted(args.command[0].clone(), errno))?;
     let mut signals = Signals::catch()?;
     // The watchdog starts first, so that its start uses none of the lease.
-    let watchdog = WatchdogHandle::spawn(args)?;
+    let mut watchdog = WatchdogHandle::spawn(args)?;
     let locks = unless_interrupted(&mut signals, acquirer.connect(server)).await?;
-    let result = match unless_interrupted(&mut signals, acquirer.acquire(&locks)).await {
+    let acquired = unless_interrupted(&mut signals, acquirer.acquire(&locks)).await;
+    let result = match acquired.and_then(|guard| Ok(watchdog.check().map(|()| guard)?)) {
         Ok(Some(guard)) => {
             let started = now();
             let outcome = watchdog.run(guard.lease(), &mut signals).await;
@@ -97,7 +98,7 @@ async fn release(
 ) -> Result<ExitCode, Failure> {
     let has_started = !matches!(outcome, Some(Outcome::TooLate | Outcome::NotExecuted { .. }));
     admin::set_used(guard.lease(), has_started);
-    // The watchdog's deadlines are rounded down.
+    // The watchdog gets its deadlines in whole milliseconds, so it can be a little early.
     let is_over = args.max_hold.is_some_and(|limit| ran_for + POLL_INTERVAL >= limit);
     let released = guard.release().await;
     match (outcome.ok_or(Failure::WatchdogDied)?, released) {
@@ -110,7 +111,8 @@ async fn release(
         (Outcome::Stopped, _) if is_over => Err(Failure::MaxHold),
         (Outcome::Stopped, _) => Err(Failure::NotRenewed(args.key.clone())),
         (Outcome::Exited { code, has_left_behind }, released) => {
-            if has_left_behind {
+            // A signal that ends the command also reaches its children, which may take longer.
+            if has_left_behind && code <= 128 {
                 say("killed the processes that the command left behind; if it needs them, let it `wait` for them");
             }
             // The command has run under the lock, so an unconfirmed release must not make anyone

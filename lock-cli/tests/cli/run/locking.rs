@@ -9,13 +9,24 @@ use lock_tests::process::Piped;
 use lock_tests::{Proxy, RedisServer, TIMEOUT, eventually, eventually_blocking, until_waited_for};
 use rustix::process::Signal;
 
-use super::support::{CLI, SHORT_TTL, detached, finish, holding, script_without_interpreter, signal, wrapper};
+use super::support::{
+    CLI, SHORT_TTL, detached, finish, holding, is_alive, script_without_interpreter, signal, wrapper,
+};
 use crate::support::{run, web_1};
 
 const WAIT: &str = "--on-conflict retry --wait forever";
 
 fn try_run(url: &str, options: &str) -> Option<i32> {
     wrapper(url, options, "true").output().unwrap().status.code()
+}
+
+fn watchdog_of(wrapper: &Piped) -> u32 {
+    let children = Command::new("pgrep").arg(format!("-P{}", wrapper.id())).output();
+    str::from_utf8(&children.unwrap().stdout)
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap()
 }
 
 #[distributed_lock(key = "job", manager = locks)]
@@ -75,12 +86,7 @@ async fn command_does_not_start_with_an_expired_lease() {
         .arg(&script);
     let waiter = Piped::spawn(command);
     until_waited_for(&locks, "job").await;
-    let children = Command::new("pgrep").arg(format!("-P{}", waiter.id())).output();
-    let watchdog = str::from_utf8(&children.unwrap().stdout)
-        .unwrap()
-        .trim()
-        .parse()
-        .unwrap();
+    let watchdog = watchdog_of(&waiter);
     signal(watchdog, Signal::STOP);
     finish(holder);
     eventually("the watchdog's first deadline has passed", TIMEOUT, async || {
@@ -175,4 +181,18 @@ async fn unused_default_namespace_gets_a_warning_and_one_scan() {
     server.cli(&["CONFIG", "RESETSTAT"]);
     assert_eq!(errors(&server.url(), &[]), "");
     assert!(!server.cli(&["INFO", "commandstats"]).contains("cmdstat_scan"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watchdog_that_dies_during_the_wait_keeps_no_lock() {
+    let server = RedisServer::start();
+    let holder = holding(&server.url(), "");
+    let waiter = Piped::spawn(wrapper(&server.url(), &format!("{WAIT} --hold-at-least 5m"), "true"));
+    until_waited_for(&web_1(&server).await, "job").await;
+    let watchdog = watchdog_of(&waiter);
+    signal(watchdog, Signal::KILL);
+    eventually_blocking("the watchdog is dead", TIMEOUT, || !is_alive(watchdog));
+    finish(holder);
+    assert_eq!(finish(waiter), Some(69));
+    assert!(!server.exists("lock:job"));
 }
