@@ -115,6 +115,7 @@ pub use lease::reentrancy::{current, spawn_blocking};
 #[doc = include_str!("guide/attribute.md")]
 // Hides the short text of `lock-macros`, which rustdoc appends.
 #[doc = "<!--"]
+#[allow(rustdoc::invalid_html_tags, reason = "that text closes the comment")]
 #[cfg(feature = "macros")]
 pub use lock_macros::distributed_lock;
 pub use manager::LockManager;
