@@ -142,17 +142,23 @@ impl Multiplexer {
     }
 
     pub(crate) async fn command(&self, command: &Cmd) -> RedisResult<Value> {
-        let (replies, _) = self
-            .send(Operation::Commands(std::slice::from_ref(command)), None)
-            .await?;
-        Ok(replies.into_values().next().unwrap_or_default())
+        let mut replies = self.send_unbatched(std::slice::from_ref(command)).await?;
+        Ok(replies.pop().unwrap_or_default())
     }
 
     /// `pipeline` must not be empty.
     pub(crate) async fn pipeline(&self, pipeline: &Pipeline) -> RedisResult<Vec<Value>> {
         let commands: Vec<_> = pipeline.cmd_iter().cloned().collect();
-        let (replies, _) = self.send(Operation::Commands(&commands), None).await?;
-        Ok(replies.into_values().collect())
+        self.send_unbatched(&commands).await
+    }
+
+    /// A check of the server needs its reply even if a proxy disconnects at the next command.
+    async fn send_unbatched(&self, commands: &[Cmd]) -> RedisResult<Vec<Value>> {
+        let (shared, replies) = (&self.0.0, self.send(Operation::Commands(commands), None));
+        if let Ok(queue) = &mut *shared.queue.lock() {
+            shared.finish_batch(queue);
+        }
+        Ok(replies.await?.0.into_values().collect())
     }
 }
 
@@ -262,10 +268,9 @@ impl Driver {
                 reply => replies.push(reply),
             }
             if batch.is_none() {
-                batch = Some(
-                    self.oldest_batch()
-                        .ok_or_else(|| io::Error::other("a reply has no request"))?,
-                );
+                // A server that turns a client away sends an error first.
+                let unexpected = || io::Error::new(io::ErrorKind::BrokenPipe, "a reply has no request");
+                batch = Some(self.oldest_batch().ok_or_else(unexpected)?);
             }
             if let Some((pending, sent)) = batch.take_if(|(pending, _)| pending.count == replies.len()) {
                 if pending.has_merged_call {
