@@ -6,6 +6,8 @@
 
 // The pages are also read as Markdown, so each begins with a summary and with the files that its
 // links point to. `<!--` hides those lines from rustdoc, up to the `-->` that follows them.
+//
+// A page whose examples need a feature has doctests only with that feature.
 
 // These imports let the pages link to public items without a full path.
 #[cfg(feature = "queue")]
@@ -43,6 +45,7 @@ pub mod web_services {}
 #[doc = include_str!("lock_modes.md")]
 pub mod lock_modes {}
 
+#[cfg(any(not(doctest), feature = "cron"))]
 #[doc(alias = "cron", alias = "election")]
 /// Leaders and schedules: work that only one replica does.
 ///
@@ -97,6 +100,7 @@ pub mod redis {}
 #[doc = include_str!("postgres.md")]
 pub mod postgres {}
 
+#[cfg(any(not(doctest), feature = "conformance"))]
 #[doc(alias = "etcd", alias = "kubernetes", alias = "mysql", alias = "sqlite")]
 /// Other stores: MySQL, etcd, Kubernetes Leases, or your own in three methods.
 ///
@@ -123,6 +127,7 @@ pub mod production {}
 #[doc = include_str!("troubleshooting.md")]
 pub mod troubleshooting {}
 
+#[cfg(any(not(doctest), feature = "postgres"))]
 #[doc(alias = "redisson", alias = "shedlock", alias = "rslock")]
 #[doc(alias = "pg_advisory_lock", alias = "pg_advisory_xact_lock")]
 /// Migrating from a hand-written lock, PostgreSQL's advisory locks, Redisson, ShedLock, rslock or
