@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use lock_etcd::EtcdStore;
 use lock_etcd::etcd_client::Client;
 use lock_runtime::store::{LockStore, Ownership};
@@ -128,4 +129,36 @@ async fn lost_replies_cause_no_false_conflict_and_no_false_loss() {
         2
     );
     assert_eq!(store.inspect("a").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_fail_without_quorum_and_work_after_it_returns() {
+    let cluster = EtcdCluster::start(3, &[]);
+    let leader = cluster.leader();
+    let locks = manager(store(&cluster).await);
+    let followers = [1, 2].map(|offset| cluster.process((leader + offset) % 3));
+    for member in followers {
+        member.pause();
+    }
+    let lock = |number: u32| locks.lock(number.to_string()).ttl(Duration::from_secs(5));
+    for result in join_all((0..8).map(|number| lock(number).try_acquire())).await {
+        assert!(result.unwrap_err().is_unavailable());
+    }
+    for member in followers {
+        member.resume();
+    }
+    cluster.until_healthy();
+    for result in join_all((0..8).map(|number| lock(number).wait(TIMEOUT).run(async {}))).await {
+        result.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_work_after_all_keys_are_deleted() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let locks = manager(store(&cluster).await);
+    let old = locks.lock("a").acquire().await.unwrap();
+    cluster.etcdctl("del --prefix lock:");
+    assert!(old.extend().await.unwrap_err().lost_reason().is_some());
+    assert!(locks.lock("a").acquire().await.unwrap().fence() > old.fence());
 }

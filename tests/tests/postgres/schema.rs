@@ -155,9 +155,20 @@ async fn sweep_deletes_expired_holders_waiters_and_results() {
 }
 
 #[tokio::test]
-async fn locks_work_after_schema_only_restore() {
+async fn old_and_new_managers_work_after_tables_are_emptied() {
     let database = TestDatabase::new();
-    drop(connect(&database.url()).await);
-    database.sql("TRUNCATE distributed_lock.version, distributed_lock.namespace");
-    drop(hold(&connect(&database.url()).await, "a").await);
+    let old = connect(&database.url()).await;
+    let mut guard = hold(&old, "a").await;
+    for is_new in [false, true] {
+        database.sql("SET search_path = distributed_lock; TRUNCATE version, namespace, holder, waiter, horizon, expiring_value, job");
+        assert!(guard.extend().await.unwrap_err().lost_reason().is_some());
+        let locks = if is_new {
+            connect(&database.url()).await
+        } else {
+            old.clone()
+        };
+        let next = hold(&locks, "a").await;
+        assert!(next.fence() > guard.fence());
+        guard = next;
+    }
 }
