@@ -318,7 +318,7 @@ impl<'a> AcquireCall<'a> {
             timeout: self.limits.reply_timeout(sent, self.reply_grace()),
             cancelled: self.cancelled.clone(),
         };
-        let reply = acquirer.send(request).await;
+        let reply = acquirer.send(self.keys, request).await;
         self.with(|queues| {
             let waiter = queues.waiters.get_mut(&self.id)?;
             // A wake-up that came after the request began needs another request.

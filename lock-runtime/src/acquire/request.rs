@@ -4,6 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber;
 
@@ -12,7 +15,9 @@ use super::multi_key;
 use super::wait_queues::CallId;
 use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim};
 use crate::background::clock::BootInstant;
-use crate::lease::active_leases::Begin;
+use crate::background::task::Task;
+use crate::key::Keys;
+use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::release;
 
 pub(super) struct Request {
@@ -25,10 +30,27 @@ pub(super) struct Request {
     pub(super) cancelled: CancellationToken,
 }
 
+type Output = Option<(BackendResult<Acquired>, BootInstant)>;
+
+/// A request that its call waits for. If this is dropped first, later calls learn of the request.
+struct Running<'a> {
+    leases: &'a ActiveLeases,
+    keys: &'a Keys,
+    output: Option<oneshot::Receiver<Output>>,
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        if let Some(output) = self.output.take() {
+            release::after_cancelled(self.leases, self.keys, output.map(drop));
+        }
+    }
+}
+
 impl Acquirer {
     /// Sends the request, and returns the reply with its arrival time. Returns `None` if the call
     /// has ended or the background thread has stopped.
-    pub(super) async fn send(self: &Arc<Self>, request: Request) -> Option<(BackendResult<Acquired>, BootInstant)> {
+    pub(super) async fn send(self: &Arc<Self>, keys: &Keys, request: Request) -> Output {
         let acquirer = Arc::clone(self);
         let begin = if request.claim.is_contended {
             Begin::InOrder
@@ -48,10 +70,16 @@ impl Acquirer {
             acquirer.record_stored(request, &reply);
             Some((reply, acquirer.clock().now()))
         };
-        self.active_leases
-            .start(begin, task.with_current_subscriber())
-            .join()
-            .await?
+        let output = match self.active_leases.start(begin, task.with_current_subscriber()) {
+            Task::Done(reply) => return reply,
+            Task::Running(output) => Some(output),
+        };
+        let leases = &self.active_leases;
+        let mut running = Running { leases, keys, output };
+        // See `Task::join` for the budget.
+        let reply = unconstrained(running.output.as_mut()?).await;
+        running.output = None;
+        reply.ok()?
     }
 
     async fn ask_backend(&self, request: &Request) -> BackendResult<Acquired> {

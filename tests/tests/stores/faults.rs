@@ -93,6 +93,18 @@ async fn failing_calls_in_outage_send_only_one_acquire() {
     assert_eq!(store.state().requests.iter().filter(is_for_key).count(), 1);
 }
 
+/// The second request races with the cleanup of the first. A store's refusal does not name the
+/// holder, so the manager cannot recognize its own token.
+#[tokio::test]
+async fn cancelled_request_does_not_refuse_next_call() {
+    let locks = manager(&TestStore::with_rtt(ms(1))).await;
+    for round in 0..300 {
+        let call = || locks.lock(format!("job:{round}")).try_acquire();
+        drop(futures_util::FutureExt::now_or_never(call()));
+        assert!(call().await.unwrap().is_some(), "round {round}");
+    }
+}
+
 #[tokio::test]
 async fn abandoned_grant_is_released_before_next_acquire() {
     for fault in [None, Some(Fault::HangsAfterApplying), Some(Fault::FailsAfterApplying)] {
