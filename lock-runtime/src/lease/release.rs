@@ -161,8 +161,8 @@ pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
     drop(start_for(leases, &keys, Begin::InOrder, release));
 }
 
-/// Counts a cancelled acquire as a release until it has `ended`. It begins its cleanup only when the
-/// background thread polls it, and a later call could overtake that.
+/// Counts a cancelled acquire as a release until it has `ended`. It begins its cleanup only when
+/// the background thread polls it, and a later call could overtake that.
 pub(crate) fn after_cancelled(leases: &ActiveLeases, keys: &Keys, ended: impl Future<Output = ()> + Send + 'static) {
     drop(start_for(leases, keys, Begin::InOrder, ended));
 }
