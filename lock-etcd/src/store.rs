@@ -118,20 +118,21 @@ impl EtcdStore {
         }
     }
 
-    /// Revokes an unused lease in the background. Unused leases could otherwise pile up, because
-    /// etcd expires at most 1,000 leases per second.
-    fn revoke(&self, lease: i64) {
-        let members = Arc::clone(&self.members);
-        tokio::spawn(async move {
-            let revoke = members.send(|mut client| async move {
-                match client.lease_revoke(lease).await {
-                    Err(error) if !says(&error, "lease not found") => Err(error),
-                    _ => Ok(()),
-                }
-            });
-            // Errors can be ignored, because the lease eventually expires.
-            drop(timeout(REVOKE_TIMEOUT, revoke).await);
-        });
+    async fn revoke(&self, lease: i64) -> Result<(), StoreError> {
+        let revoke = |mut client: Client| async move {
+            match client.lease_revoke(lease).await {
+                Err(error) if !says(&error, "lease not found") => Err(error),
+                _ => Ok(()),
+            }
+        };
+        self.members.send(revoke).await
+    }
+
+    /// Unused leases could otherwise pile up, because etcd expires at most 1,000 leases per second.
+    fn revoke_in_background(&self, lease: i64) {
+        let store = self.clone();
+        // Errors can be ignored, because the lease eventually expires.
+        tokio::spawn(async move { drop(timeout(REVOKE_TIMEOUT, store.revoke(lease)).await) });
     }
 
     fn watched(&self) -> MutexGuard<'_, HashMap<String, usize>> {
@@ -188,10 +189,14 @@ impl EtcdStore {
         };
         let held = self.members.send(send).await?;
         let is_written = held.as_ref().is_some_and(|held| held.lease() == lease);
-        // Revoke the unused lease only if the write was sent once. A delayed copy of the write
-        // could still attach the key to this lease.
-        if !is_written && copies.load(Ordering::Relaxed) == 1 {
-            self.revoke(lease);
+        if !is_written {
+            if copies.load(Ordering::Relaxed) == 1 {
+                self.revoke_in_background(lease);
+            } else {
+                // A delayed copy can still write the key until its lease is gone. If this fails, a
+                // late revocation frees nobody's lock: the manager retries with a new token.
+                self.revoke(lease).await?;
+            }
         }
         Ok((held, is_written))
     }
@@ -204,7 +209,7 @@ impl EtcdStore {
         let is_unchanged = Compare::mod_revision(held.key(), CompareOp::Equal, held.mod_revision());
         let (_, is_replaced) = self.put_if(is_unchanged, held.key(), value, ttl).await?;
         if is_replaced {
-            self.revoke(held.lease());
+            self.revoke_in_background(held.lease());
         }
         Ok(is_replaced)
     }
@@ -218,7 +223,7 @@ impl EtcdStore {
         let send = |mut client: Client| async move { client.txn(delete.clone()).await };
         let is_deleted = self.members.send(send).await?.succeeded();
         // Every write takes a new lease, so this one has no key in either case.
-        self.revoke(found.lease());
+        self.revoke_in_background(found.lease());
         Ok(is_deleted)
     }
 
@@ -289,7 +294,7 @@ impl LockStore for EtcdStore {
             }
             match value_read(&reply?) {
                 Some(held) if held.value() == token.as_bytes() => {
-                    self.revoke(held.lease());
+                    self.revoke_in_background(held.lease());
                     Ok(Ownership::Held)
                 }
                 _ if unanswered.load(Ordering::Relaxed) > 0 => Err(Error::Internal(

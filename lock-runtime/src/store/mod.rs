@@ -47,7 +47,8 @@ pub trait LockStore: Send + Sync + 'static {
     /// must survive a release and a restart. Keep it below 2<sup>53</sup>.
     ///
     /// If `token` already holds the lock, this method must succeed again, with the same fencing
-    /// token or a larger one. It need not extend the lock.
+    /// token or a larger one. It need not extend the lock. After an error, or if it has dropped the
+    /// future, the manager tries again with a new token.
     fn try_acquire(
         &self,
         key: &str,
