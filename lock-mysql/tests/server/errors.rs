@@ -111,6 +111,17 @@ async fn group_with_several_primaries_is_refused_not_on_mariadb() {
     assert!(refusal(&server.url(), "single-primary").await.is_permanent());
 }
 
+/// Neither Debian nor conda-forge has MySQL Router, so a trigger raises its error.
+#[tokio::test]
+async fn routers_splitting_port_is_refused() {
+    let server = MySqlServer::start();
+    let refuse = "UPDATE distributed_lock_state SET version = 0;
+        CREATE TRIGGER refuse BEFORE INSERT ON distributed_lock_state FOR EACH ROW
+        SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 4501";
+    sql(&server, &format!("{SCHEMA} {refuse}")).await;
+    assert!(refusal(&server.url(), "read-write port").await.is_permanent());
+}
+
 #[tokio::test]
 async fn newer_tables_are_refused_only_if_they_drop_this_client() {
     let server = MySqlServer::start();

@@ -81,3 +81,19 @@ async fn replicas_create_the_tables_at_the_same_time() {
             .is_some()
     );
 }
+
+/// Galera reports a deadlock if another replica's `CREATE TABLE` aborts a statement. The trigger
+/// raises that error for the first three attempts to set up the tables.
+#[tokio::test]
+async fn deadlock_during_set_up_is_retried() {
+    let server = MySqlServer::start();
+    let abort = "UPDATE distributed_lock_state SET version = 0;
+        CREATE TABLE attempts (id INT) ENGINE = MEMORY;
+        CREATE TRIGGER abort BEFORE INSERT ON distributed_lock_state FOR EACH ROW BEGIN
+            INSERT INTO attempts VALUES ();
+            IF (SELECT COUNT(*) FROM attempts) <= 3 THEN SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213; END IF;
+        END";
+    sql(&server, &format!("{SCHEMA} {abort}")).await;
+    connect(&server.url()).await;
+    assert!(sql(&server, "SELECT COUNT(*) FROM attempts").await > 3);
+}
