@@ -153,15 +153,14 @@ impl EtcdStore {
         term
     }
 
-    /// Writes the key with a new lease if `condition` holds. Returns the key's resulting state, and
-    /// whether the key is attached to the new lease.
+    /// Writes the key with a new lease if `condition` holds. Also returns the key's new state.
     async fn put_if(
         &self,
         condition: Compare,
         key: &[u8],
         value: &str,
         ttl: Duration,
-    ) -> Result<(Option<KeyValue>, bool), StoreError> {
+    ) -> Result<(Option<KeyValue>, Put), StoreError> {
         let grant = |mut client: Client| async move {
             // `RandomState` provides random bits without an extra dependency.
             let random = (RandomState::new().hash_one(()) >> 1).cast_signed();
@@ -188,17 +187,15 @@ impl EtcdStore {
             }
         };
         let held = self.members.send(send).await?;
-        let is_written = held.as_ref().is_some_and(|held| held.lease() == lease);
-        if !is_written {
-            if copies.load(Ordering::Relaxed) == 1 {
-                self.revoke_in_background(lease);
-            } else {
-                // A delayed copy can still write the key until its lease is gone. If this fails, a
-                // late revocation frees nobody's lock: the manager retries with a new token.
-                self.revoke(lease).await?;
-            }
-        }
-        Ok((held, is_written))
+        let put = if held.as_ref().is_some_and(|held| held.lease() == lease) {
+            Put::Written
+        } else if copies.load(Ordering::Relaxed) == 1 {
+            self.revoke_in_background(lease);
+            Put::Refused
+        } else {
+            Put::Undecided { lease }
+        };
+        Ok((held, put))
     }
 
     /// Writes a key again, with a new lease. Returns false if the key has changed since it was
@@ -207,7 +204,7 @@ impl EtcdStore {
         // Write only if the key is unchanged. Otherwise a delayed write could replace a newer lease
         // with one that expires sooner.
         let is_unchanged = Compare::mod_revision(held.key(), CompareOp::Equal, held.mod_revision());
-        let (_, is_replaced) = self.put_if(is_unchanged, held.key(), value, ttl).await?;
+        let is_replaced = self.put_if(is_unchanged, held.key(), value, ttl).await?.1 == Put::Written;
         if is_replaced {
             self.revoke_in_background(held.lease());
         }
@@ -249,7 +246,13 @@ impl LockStore for EtcdStore {
         }
         loop {
             let is_free = Compare::create_revision(key, CompareOp::Equal, 0);
-            if let (Some(held), _) = self.put_if(is_free, key.as_bytes(), token, ttl).await? {
+            let (held, put) = self.put_if(is_free, key.as_bytes(), token, ttl).await?;
+            // Nobody would release a lock that another copy takes. If the revocation fails and
+            // arrives late, it frees nobody's lock, because the manager retries with a new token.
+            if let Put::Undecided { lease } = put {
+                self.revoke(lease).await?;
+            }
+            if let Some(held) = held {
                 // The fencing token is `create_revision`, which stays the same across renewals.
                 return Ok((!is_other(&held)).then(|| Fence::new(held.create_revision().unsigned_abs())));
             }
@@ -361,7 +364,8 @@ impl LockStore for EtcdStore {
         let key = &*value_key(key);
         if let (None, Some((text, ttl))) = (old, new) {
             let is_absent = Compare::create_revision(key, CompareOp::Equal, 0);
-            return Ok(self.put_if(is_absent, key, text, ttl).await?.1);
+            // An undecided write keeps its lease, because others may have read what a copy wrote.
+            return Ok(self.put_if(is_absent, key, text, ttl).await?.1 == Put::Written);
         }
         match (self.find(key).await?.0, new) {
             (None, _) => Ok(old.is_none()),
@@ -405,6 +409,17 @@ impl fmt::Debug for EtcdStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EtcdStore").finish_non_exhaustive()
     }
+}
+
+/// The outcome of a conditional write.
+#[derive(PartialEq)]
+enum Put {
+    Written,
+    Refused,
+    /// One copy of the request was refused. Another can still succeed while `lease` exists.
+    Undecided {
+        lease: i64,
+    },
 }
 
 /// A guard that keeps a key in `EtcdStore::watched`.

@@ -114,6 +114,20 @@ async fn resent_acquire_that_is_refused_leaves_no_lease() {
     assert_eq!(direct.release("a", "holder").await.unwrap(), Ownership::Held);
 }
 
+/// A delayed copy of the write can store the value, which must then not expire early.
+#[tokio::test(flavor = "multi_thread")]
+async fn resent_value_that_is_refused_keeps_its_lease() {
+    let cluster = EtcdCluster::start(1, &[]);
+    let proxies = [(); 2].map(|()| Proxy::to_port(cluster.ports()[0]));
+    let store = store_behind(&proxies).await;
+    assert!(store.compare_and_set("a", None, Some(("old", LONG))).await.unwrap());
+    let before = cluster.etcdctl("lease list").lines().count();
+    proxies.iter().for_each(|proxy| proxy.lose_reply_to("the text"));
+    let set = store.compare_and_set("a", None, Some(("the text", LONG))).await;
+    assert!(!set.unwrap());
+    assert!(cluster.etcdctl("lease list").lines().count() > before);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_replies_cause_no_false_conflict_and_no_false_loss() {
     let cluster = EtcdCluster::start(3, &[]);
