@@ -68,6 +68,32 @@ async fn calls_stay_fast_while_minority_is_dead_or_hung() {
 }
 
 #[tokio::test]
+async fn far_server_decides_while_another_is_dead() {
+    let mut group = RedlockGroup::behind_proxies(3);
+    let locks = warm_manager(&group).await;
+    group.members[0].kill();
+    group.proxy(2).set_rtt(Duration::from_millis(250));
+    // The second call also needs the second request for its fencing token.
+    for request in [locks.lock("job"), locks.lock_all(["a", "b"])] {
+        let guard = request.wait(TIMEOUT).acquire().await.unwrap();
+        guard.extend().await.unwrap();
+        drop(guard);
+    }
+}
+
+#[tokio::test]
+async fn listing_waits_for_far_server_that_decides() {
+    let group = RedlockGroup::behind_proxies(3);
+    let locks = warm_manager(&group).await;
+    let _guard = locks.lock("job").ttl(TIMEOUT * 10).acquire().await.unwrap();
+    until_lock_is_on(&group, &[0, 1, 2]).await;
+    group.members[0].cli(&["DEL", "lock:job"]);
+    group.proxy(2).set_rtt(Duration::from_millis(250));
+    let is_listed = async || matches!(locks.holders("").next().await, Some(Ok(_)));
+    eventually("the lock is listed", TIMEOUT, is_listed).await;
+}
+
+#[tokio::test]
 async fn hung_server_timeout_scales_with_short_ttl() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = manager(&group.url(), "one").await;

@@ -10,6 +10,7 @@ use super::fan_out::FanOut;
 use super::quorum::{GrantedVotes, VoteCount, VoteResult};
 use super::server_requests::{Raise, Vote, raise_fence_script, vote_script};
 use super::servers::QuorumServers;
+use super::stragglers::Stragglers;
 use super::votes_in_flight::{PendingClaim, VoteRequest};
 use super::{list_errors, no_majority};
 use crate::backend::redis::RedisBackend;
@@ -17,14 +18,11 @@ use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::release::Wake;
 use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Fences};
-use crate::background::clock::BootInstant;
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 
-/// The minimum and maximum time to wait for the remaining votes once a majority has replied. Within
-/// these bounds the wait is a tenth of the ttl, so that a hanging server uses up little of the
-/// lease.
-const VOTE_TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The bounds of the time, a tenth of the ttl, after which a vote counts as slow.
+const SLOW_VOTE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// Requests one server's vote. If this future is dropped, the server may still grant the lock; the
 /// claim's release then frees it.
@@ -81,7 +79,7 @@ impl QuorumServers {
             is_granted: false,
         };
         self.restart_guard.record_ttl(ttl);
-        let vote_timeout = (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1).min(timeout);
+        let slow_vote = (ttl / 10).clamp(SLOW_VOTE.0, SLOW_VOTE.1).min(timeout);
         let proposal = self.proposals.next();
         let request = Arc::new(vote_script(claim, ttl, proposal));
         let counters = pending_claim.reset_counters();
@@ -98,32 +96,15 @@ impl QuorumServers {
                 };
                 counters[server].get_or_init(|| counter);
             })
+            .map(move |vote| (server, vote))
         });
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
-        // Once a majority has replied, wait for the other servers only until `limit`.
-        let (mut replies, mut limit) = (0, None);
+        let mut stragglers = Stragglers::new(self, &background, ttl);
         let result = loop {
-            let vote = match limit {
-                None => Ok(votes.next().await),
-                Some(limit) => background.timeout_at(limit, votes.next()).await,
-            };
-            match vote {
-                Ok(Some(vote)) => count.add(vote),
+            match stragglers.next(votes.next()).await {
+                Ok(Some((_, vote))) => count.add(vote),
                 Ok(None) => break count.final_result(),
                 Err(_) => count.add(Err(late_vote())),
-            }
-            replies += 1;
-            if replies == self.members.len() {
-                break count.final_result();
-            }
-            if replies >= self.quorum() {
-                // Wait only briefly if the remaining servers are known to be down. While this claim
-                // waits, its votes block competing claims.
-                let down = self.health.iter().filter(|health| health.has_failed()).count();
-                let is_hopeless = replies + down >= self.members.len();
-                let wait = if is_hopeless { VOTE_TIMEOUT.0 } else { vote_timeout };
-                let end = clock.now().plus(background.latency.at_least(wait));
-                limit = Some(limit.map_or(end, |limit: BootInstant| limit.min(end)));
             }
             if let Some(result) = count.result() {
                 break result;
@@ -134,7 +115,7 @@ impl QuorumServers {
         let fence = match result {
             VoteResult::Granted(grants) => {
                 let elapsed = || clock.now().since(started_at);
-                let is_in_time = elapsed() <= vote_timeout;
+                let is_in_time = elapsed() <= slow_vote;
                 self.observe_votes(&grants);
                 // Use `proposal` only if the vote was in time. After a slow vote, the lock may have
                 // expired on some servers, so call `raise_fence`, which fails unless the claim
@@ -144,7 +125,7 @@ impl QuorumServers {
                 } else {
                     let fence = above(Fence::from(grants.highest_fence));
                     let time_left = timeout.saturating_sub(elapsed());
-                    self.raise_fence(claim, fence, time_left).await?;
+                    self.raise_fence(claim, fence, ttl, time_left).await?;
                     fence
                 }
             }
@@ -169,7 +150,13 @@ impl QuorumServers {
 
     /// Stores `fence` as the fencing token counter on each server where the claim holds the lock.
     /// Fails unless a majority confirms it; see "Fencing tokens" in the module's documentation.
-    pub(super) async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> BackendResult<()> {
+    pub(super) async fn raise_fence(
+        &self,
+        claim: &Claim,
+        fence: Fence,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> BackendResult<()> {
         let background = self.background()?;
         let pending_claim = self.pending_claim(claim).ok_or_else(lock_lost)?;
         self.proposals.observe_fence(fence.get());
@@ -178,14 +165,9 @@ impl QuorumServers {
             async |(server, member): (usize, &RedisBackend)| (server, member.raise_fence(request, timeout).await);
         let mut replies: FuturesUnordered<_> = self.members.iter().enumerate().map(raise).collect();
         let (mut raised, mut reached, mut failures) = (0, Vec::new(), Vec::new());
-        // Once a majority has replied, wait for the other servers only until `limit`. If one of
-        // them hangs, it is faster to fail and retry with a new claim.
-        let mut limit = None;
+        let mut stragglers = Stragglers::new(self, &background, ttl);
         loop {
-            let reply = match limit {
-                None => Ok(replies.next().await),
-                Some(limit) => background.timeout_at(limit, replies.next()).await,
-            };
+            let reply = stragglers.next(replies.next()).await;
             let is_over = !matches!(reply, Ok(Some(_)));
             match reply {
                 Ok(Some((_, Ok(Raise::Raised)))) => raised += 1,
@@ -203,10 +185,6 @@ impl QuorumServers {
             }
             if is_over {
                 return Err(no_majority(failures, "confirmed the lock, so it was not acquired"));
-            }
-            if self.members.len() - replies.len() == self.quorum() {
-                let grace = background.latency.at_least(VOTE_TIMEOUT.0);
-                limit = Some(background.clock.now().plus(grace));
             }
         }
     }

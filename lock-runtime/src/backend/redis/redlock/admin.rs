@@ -16,7 +16,7 @@ use crate::backend::redis::admin::new_names;
 #[cfg(feature = "__admin")]
 use crate::backend::redis::namespaces;
 use crate::backend::redis::release::{Wake, release_script};
-use crate::backend::{Admin, AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease};
+use crate::backend::{Admin, AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease, REPLY_GRACE};
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Backend, Search, SearchPage};
 #[cfg(feature = "__admin")]
@@ -25,9 +25,6 @@ use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, WaitingProcess};
 
-/// How long to wait for the remaining servers when a majority has replied but the result could
-/// still change.
-const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The timeout for counting the waiting processes.
 const WAITING_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -170,7 +167,7 @@ impl QuorumServers {
             } else {
                 // A majority has replied, so wait only briefly for the next reply. Otherwise one
                 // unreachable server would delay every page of the lock listing.
-                let deadline = Deadline::after(&self.background()?, LATE_REPLY_TIMEOUT);
+                let deadline = Deadline::after(&self.background()?, REPLY_GRACE);
                 deadline.limit(requests.next()).await.unwrap_or_default()
             };
             match next {

@@ -66,6 +66,7 @@ mod renew;
 mod restart_guard;
 mod server_requests;
 mod servers;
+mod stragglers;
 mod subscription;
 mod votes_in_flight;
 
@@ -218,10 +219,10 @@ impl Backend for RedlockBackend {
         &'a self,
         claim: &'a Claim,
         fence: Fence,
-        _ttl: Duration,
+        ttl: Duration,
         timeout: Duration,
     ) -> BackendFuture<'a, ()> {
-        Box::pin(self.0.raise_fence(claim, fence, timeout))
+        Box::pin(self.0.raise_fence(claim, fence, ttl, timeout))
     }
 
     fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], timeout: Duration) -> Renewals<'a> {

@@ -18,9 +18,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd, pipe};
 use tokio::time::{Instant, timeout};
 
+use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::endpoint::{Endpoint, ServerLocator};
 use crate::backend::redis::client::error::classify;
 use crate::backend::redis::client::multiplexer::Multiplexer;
@@ -247,12 +249,10 @@ impl GuardedServer {
         let highest = fences.max().unwrap_or_default();
         let fence = highest.max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
-        store(connection, &raise).await?;
-        // Store the longest ttl first. Other managers trust this server's data as soon as the run
-        // id is stored.
-        if let Some(longest) = longest {
-            store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
-        }
+        // The same goes for the longest ttl. Both share a round trip, so that a far server is
+        // checked in time while another one hangs.
+        let set_ttl = longest.map(|longest| command(("SET", names.longest_ttl(), millis(longest))));
+        try_join_all(set_ttl.iter().chain([&raise]).map(|write| store(connection, write))).await?;
         store(connection, cmd("SET").arg(names.voter_run_id()).arg(&server.run_id)).await
     }
 }
