@@ -1,8 +1,10 @@
 //! The command line.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, value_parser};
+use fastrand::Rng;
 use lock_tests::Proxy;
 
 use crate::revisions::Revisions;
@@ -56,7 +58,7 @@ pub(crate) struct Plan {
     #[arg(long, default_value = "single")]
     pub(crate) topology: Topology,
     #[command(flatten)]
-    pub(crate) distance: Distance,
+    pub(crate) distances: Distances,
     #[command(flatten)]
     pub(crate) revisions: Revisions,
     /// Repeat the faults of the run that printed this seed
@@ -114,6 +116,33 @@ impl Distance {
     pub(crate) fn proxy_to(&self, port: u16) -> Option<Proxy> {
         (!self.rtt.is_zero()).then(|| Proxy::with_rtt(port, self.rtt))
     }
+}
+
+/// The simulated network latencies of several servers.
+#[derive(Args)]
+pub(crate) struct Distances {
+    /// The round-trip time between clients and servers, such as 40ms. From a range, such as
+    /// 0ms..250ms, one is drawn for each server
+    #[arg(long, default_value = "0ms", value_parser = range)]
+    pub(crate) rtt: RangeInclusive<Duration>,
+}
+
+impl Distances {
+    /// Gives each link its own round-trip time. The ends of the range are the most likely.
+    pub(crate) fn draw(&self, links: &[Proxy], random: &mut Rng) {
+        let (nearest, farthest) = (*self.rtt.start(), *self.rtt.end());
+        for link in links {
+            let share = (random.f64() * 2.0 - 0.5).clamp(0.0, 1.0);
+            link.set_rtt(nearest + farthest.saturating_sub(nearest).mul_f64(share));
+        }
+    }
+}
+
+fn range(text: &str) -> anyhow::Result<RangeInclusive<Duration>> {
+    let (nearest, farthest) = text.split_once("..").unwrap_or((text, text));
+    let range = humantime::parse_duration(nearest)?..=humantime::parse_duration(farthest)?;
+    anyhow::ensure!(!range.is_empty(), "write the shorter time first");
+    Ok(range)
 }
 
 /// The arguments of a client process.

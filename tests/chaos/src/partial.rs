@@ -9,11 +9,12 @@ use clap::{Args, ValueEnum};
 use fastrand::Rng;
 use futures_util::future::try_join_all;
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
-use lock_tests::{Remote, Topology};
+use lock_tests::sentinel_group::{SentinelGroup, SentinelSetup};
+use lock_tests::{Proxy, Remote, Topology};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
-use crate::flags::{Distance, Length};
+use crate::flags::{Distances, Length};
 use crate::servers::{Fault, links};
 
 const TTL: Duration = Duration::from_secs(4);
@@ -28,6 +29,8 @@ enum Servers {
     Cluster,
     /// The link to one of three Redlock servers fails
     Redlock,
+    /// The link to one of three sentinels fails
+    Sentinel,
     /// An open transaction deletes the rows of a third of the keys
     Postgres,
 }
@@ -41,7 +44,7 @@ pub(crate) struct Plan {
     #[arg(long)]
     topology: Servers,
     #[command(flatten)]
-    distance: Distance,
+    distances: Distances,
 }
 
 #[distributed_lock(key = key, ttl = "4s", on_conflict = "skip", manager = locks)]
@@ -51,12 +54,19 @@ async fn job(locks: &LockManager, key: &str) -> Result<Option<()>, LockError> {
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(plan: &Plan) -> Result<()> {
-    let topology = match plan.topology {
-        Servers::Cluster => Topology::Cluster,
-        Servers::Redlock => Topology::Redlock,
-        Servers::Postgres => Topology::Postgres,
+    let farthest = *plan.distances.rtt.end();
+    let remote = match plan.topology {
+        Servers::Cluster => Remote::start(Topology::Cluster, farthest),
+        Servers::Redlock => Remote::start(Topology::Redlock, farthest),
+        Servers::Postgres => Remote::start(Topology::Postgres, farthest),
+        Servers::Sentinel => {
+            let setup = SentinelSetup {
+                sentinels: Some(3),
+                ..SentinelSetup::default()
+            };
+            Remote::Sentinel(SentinelGroup::start_with(setup).behind_proxies())
+        }
     };
-    let remote = Remote::start(topology, plan.distance.rtt);
     let replicas = [
         LockManager::connect(remote.url()).await?,
         LockManager::connect(remote.url()).await?,
@@ -64,6 +74,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
     let (began, mut random, mut counts) = (Instant::now(), Rng::new(), BTreeMap::<&str, usize>::new());
     for round in (0..).take_while(|_| began.elapsed() < plan.length.get()) {
         let (part, fault) = (random.usize(..3), LINK_FAULTS[round % LINK_FAULTS.len()]);
+        plan.distances.draw(remote.proxies(), &mut random);
         let key = |number: usize| format!("{}:{round}:{number}", number % 3);
         let is_healthy = |key: &str| match &remote {
             Remote::Cluster(group) => group.node_of(&format!("lock:{key}")) != part,
@@ -75,11 +86,15 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
         let acquire = |number: usize| replicas[number % 2].lock(key(number)).ttl(TTL).acquire();
         let guards = try_join_all((0..LEASES).map(acquire)).await?;
         // A Redlock lease is granted before its last vote has arrived.
-        sleep(Duration::from_millis(200) + plan.distance.rtt).await;
+        sleep(Duration::from_millis(200) + farthest * 2).await;
         let operator = match &remote {
             Remote::Postgres(..) => Some(delete_rows(&remote.url()).await?),
             _ => {
                 links::begin(&remote.proxies()[part], fault, &mut random);
+                if plan.topology == Servers::Sentinel {
+                    // Clients ask the sentinels only when they connect.
+                    remote.proxies()[3..].iter().for_each(Proxy::cut);
+                }
                 None
             }
         };

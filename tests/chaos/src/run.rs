@@ -29,7 +29,8 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     println!("topology {}, seed {}", servers::name_of(&plan.topology), plan.seed);
     let mut seeds = Rng::with_seed(plan.seed);
     let counters = RedisServer::start();
-    let mut servers = plan.topology.start(plan.distance.rtt)?;
+    let mut servers = plan.topology.start(*plan.distances.rtt.end())?;
+    plan.distances.draw(servers.links(), &mut seeds.clone());
     let record = Arc::new(Shared::default());
     let mut clients = Clients::new(plan, &servers.url(), &counters.url(), seeds.fork(), Arc::clone(&record));
     for revision in plan.revisions.alternate().take(plan.clients.into()) {

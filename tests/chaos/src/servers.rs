@@ -92,6 +92,9 @@ pub(crate) trait Servers: Send {
     /// The URL for the clients.
     fn url(&self) -> String;
 
+    /// The proxies through which the clients connect.
+    fn links(&self) -> &[Proxy];
+
     /// The possible faults. One that is listed twice occurs twice as often.
     fn faults(&self) -> &'static [Fault] {
         &[

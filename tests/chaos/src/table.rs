@@ -35,7 +35,7 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
     let row = |name: &str, value: &dyn Display| println!("{name:<36}{value}");
     println!();
     row("topology", &crate::servers::name_of(&plan.topology));
-    row("round-trip time", &humantime::format_duration(plan.distance.rtt));
+    row("round-trip time", &format!("{:?}", plan.distances.rtt));
     row("seed", &plan.seed);
     row("fences", &if plan.without_fences { "not checked" } else { "checked" });
     row("time", &format!("{took:.0?}"));

@@ -30,6 +30,11 @@ pub struct Plan {
     pub chaos: Duration,
     /// The maximum latency of a healthy link.
     pub latency: Duration,
+    /// How much each server's distance adds to a round trip.
+    pub round_trips: Vec<Duration>,
+    /// True if a majority of the servers stays healthy. Each free lock must then be granted, kept
+    /// and released.
+    pub has_majority: bool,
     /// The ttls of the leases.
     pub ttls: Vec<Duration>,
     /// How much faster each server's clock runs, in parts per million.
@@ -110,6 +115,9 @@ const VERSIONS: [Version; 4] = [
 /// A clock drift just below the 1 % that leases tolerate, in parts per million.
 const WITHIN: i64 = 9_000;
 
+/// The longest round trip that the library is designed for.
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(250);
+
 impl Plan {
     /// The plan of a seed, for one server or several.
     pub fn new(seed: u64, servers: usize) -> Self {
@@ -134,6 +142,8 @@ impl Plan {
             overload: false,
             chaos: millis(rng.u64(1_200..=2_500)) + millis(if long { 2_000 } else { 0 }),
             latency: millis(*pick(&mut rng, &[3, 8, 25])),
+            round_trips: vec![Duration::ZERO; servers],
+            has_majority: false,
             ttls: ttls.iter().copied().map(millis).collect(),
             rates: (0..servers).map(|_| rate(&mut rng)).collect(),
             ahead: (0..servers).map(|_| rng.i64(-300_000..300_000)).collect(),
@@ -157,7 +167,33 @@ impl Plan {
         plan.version = *pick(&mut rng, &VERSIONS);
         plan.sharing = *pick(&mut rng, &[0, 3, 9]);
         plan.overload = servers == 1 && !beyond && rng.u32(..8) == 0;
+        if servers > 2 {
+            if !beyond && rng.u32(..5) == 0 {
+                plan.only_minority_fails(&mut rng, minority);
+            }
+            let farthest = (plan.longest() / 10).min(MAX_ROUND_TRIP - plan.latency * 2);
+            let round_trip = |_| farthest.mul_f64((rng.f64() * 2.0 - 0.5).clamp(0.0, 1.0));
+            plan.round_trips = (0..servers).map(round_trip).collect();
+        }
         plan
+    }
+
+    /// Replaces the faults with the failure of a minority, after all clients have connected.
+    fn only_minority_fails(&mut self, rng: &mut Rng, minority: usize) {
+        (self.has_majority, self.chaos) = (true, millis(10_000));
+        self.ttls = vec![millis(1_500), millis(2_500)];
+        let (at, until) = (millis(rng.u64(4_000..6_000)), self.chaos);
+        let fault = |server| {
+            let (keeps, silent) = (true, rng.bool());
+            let kinds = [
+                Kind::Crash { server, keeps, silent },
+                Kind::Freeze(server),
+                Kind::Full(server),
+            ];
+            let kind = pick(rng, &kinds).clone();
+            Fault { at, until, kind }
+        };
+        self.faults = (0..minority).map(fault).collect();
     }
 
     /// Returns a plan with a partial outage. With one server, one machine's link fails. With
@@ -171,6 +207,7 @@ impl Plan {
             let kinds = [Kind::Hold, Kind::Cut, Kind::CutTo, Kind::CutFrom];
             pick(rng, &kinds)(machine, server)
         };
+        plan.has_majority = false;
         plan.faults.clear();
         if servers == 1 {
             let (at, kind) = (millis(rng.u64(50..2_000)), link_fault(&mut rng, 0, 0));

@@ -133,6 +133,10 @@ impl Servers for Cluster {
         ]
     }
 
+    fn links(&self) -> &[Proxy] {
+        &self.links
+    }
+
     fn lossy_faults(&self) -> &'static [Fault] {
         // A paused master may be replaced.
         &[

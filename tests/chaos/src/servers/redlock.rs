@@ -39,6 +39,10 @@ impl Servers for Redlock {
         format!("redlock://{}", addresses.join(","))
     }
 
+    fn links(&self) -> &[Proxy] {
+        &self.links
+    }
+
     fn lossy_faults(&self) -> &'static [Fault] {
         // A restart is safe, because a server without its data does not vote until the longest ttl
         // has passed.

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use fastrand::Rng;
-use lock_tests::RedisServer;
 use lock_tests::sentinel_group::{SERVICE, SentinelGroup, SentinelSetup};
+use lock_tests::{Proxy, RedisServer};
 
 use super::{Fault, Servers, follows, inject_one, role, run_command, seconds, until};
 
@@ -87,6 +87,10 @@ impl Servers for Sentinel {
             Fault::Cut,
             Fault::Delay,
         ]
+    }
+
+    fn links(&self) -> &[Proxy] {
+        self.group.proxies()
     }
 
     fn lossy_faults(&self) -> &'static [Fault] {

@@ -29,6 +29,10 @@ impl Servers for Single {
         self.link.url()
     }
 
+    fn links(&self) -> &[Proxy] {
+        std::slice::from_ref(&self.link)
+    }
+
     fn lossy_faults(&self) -> &'static [Fault] {
         &[Fault::Kill, Fault::Restart, Fault::Flush]
     }

@@ -89,6 +89,11 @@ pub async fn main(context: Context, network: Arc<dyn Network>) {
         })
         .collect();
     overload::during(&context, &manager, async {
+        if context.plan.has_majority
+            && let Err(error) = use_free_locks(&context, &manager).await
+        {
+            context.violation(&format!("a free lock has failed despite a healthy majority: {error}"));
+        }
         for worker in workers {
             if let Err(error) = worker.await {
                 context.violation(&format!("a worker: {error}"));
@@ -130,6 +135,28 @@ async fn connect(context: &Context, network: Arc<dyn Network>) -> Option<LockMan
             }
         }
     }
+}
+
+/// Acquires, keeps and releases locks that nobody else wants, until the faults end.
+async fn use_free_locks(context: &Context, manager: &LockManager) -> Result<(), LockError> {
+    let mut rng = Rng::with_seed(context.plan.seed);
+    while context.clock.now() < context.plan.chaos {
+        let (requested, ttl) = (context.clock.now(), *pick(&mut rng, &context.plan.ttls));
+        let key = |part| format!("free-{}-{}-{part}", context.machine, requested.as_millis());
+        // Two keys take up to five round trips, which would use up a shorter ttl.
+        let count = if ttl == context.plan.longest() {
+            rng.u8(1..=2)
+        } else {
+            1
+        };
+        let request = manager.lock_all((0..count).map(key));
+        let guard = request.ttl(ttl).wait(Duration::ZERO).acquire().await?;
+        let held = holding::Held::new(context, guard.lease(), Mode::Exclusive, requested);
+        tokio::time::sleep(*pick(&mut rng, &[millis(5), ttl])).await;
+        drop(held);
+        guard.release().await?;
+    }
+    Ok(())
 }
 
 /// After the faults, each lock must be available in each mode.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{World, lock, machine, server};
+use super::{STEP, World, lock, machine, server};
 use crate::plan::{Fault, Kind};
 
 /// The progress through the plan's faults.
@@ -64,10 +64,7 @@ impl World {
             Kind::CutTo(one, other) => self.sim.partition_oneway(machine(one), server(other)),
             Kind::CutFrom(one, other) => self.sim.partition_oneway(server(other), machine(one)),
             Kind::Isolate(one) => (0..plan.servers).for_each(|other| self.sim.partition(machine(one), server(other))),
-            Kind::Slow(one, other, latency) => {
-                self.sim
-                    .set_link_max_message_latency(machine(one), server(other), latency.max(plan.latency));
-            }
+            Kind::Slow(one, other, latency) => self.set_latency(one, other, latency.max(plan.latency)),
             Kind::Crash { server, keeps, silent } => return self.crash(server, keeps, silent, now),
             Kind::Freeze(server) => self.servers[server].freeze(true),
             Kind::Full(server) => self.servers[server].server().full = true,
@@ -106,10 +103,7 @@ impl World {
             Kind::Isolate(one) => {
                 (0..self.plan.servers).for_each(|other| self.sim.repair(machine(one), server(other)));
             }
-            Kind::Slow(one, other, _) => {
-                self.sim
-                    .set_link_max_message_latency(machine(one), server(other), self.plan.latency);
-            }
+            Kind::Slow(one, other, _) => self.set_latency(one, other, self.plan.latency),
             Kind::Crash { server, .. } => self.restart(server),
             Kind::Freeze(server) => self.servers[server].freeze(false),
             Kind::Full(server) => self.servers[server].server().full = false,
@@ -155,14 +149,20 @@ impl World {
     }
 
     /// Resets all links, which overlapping faults may have left held or slow.
-    fn reset_links(&mut self) {
+    pub(super) fn reset_links(&mut self) {
         for one in 0..self.plan.machines {
             for other in 0..self.plan.servers {
                 self.sim.release(machine(one), server(other));
-                self.sim
-                    .set_link_max_message_latency(machine(one), server(other), self.plan.latency);
+                self.set_latency(one, other, self.plan.latency);
             }
         }
+    }
+
+    /// Lets a message between a machine and a server take up to `most` more than their distance.
+    fn set_latency(&self, one: usize, other: usize, most: Duration) {
+        let (sim, distance) = (&self.sim, self.plan.round_trips[other] / 2);
+        sim.set_link_latency(machine(one), server(other), distance + STEP);
+        sim.set_link_max_message_latency(machine(one), server(other), distance + most);
     }
 
     fn is_at_work(&self, index: usize) -> bool {

@@ -92,6 +92,7 @@ impl World {
             world.sim.host(machine(index), move || kernel(socket.clone()));
             world.start_machine(index)?;
         }
+        world.reset_links();
         Ok(world)
     }
 
@@ -99,6 +100,7 @@ impl World {
     pub(crate) fn run(&mut self) -> Result<(), Box<dyn std::error::Error>> {
         let plan = Arc::clone(&self.plan);
         let longest = plan.longest() + 2 * STEP;
+        let farthest = plan.round_trips.iter().copied().max().unwrap_or_default();
         loop {
             let now = self.sim.elapsed();
             self.update_faults(now)?;
@@ -117,7 +119,7 @@ impl World {
             observer.check_ttls(&servers, longest, now);
             let over = !running && now > plan.chaos && self.faults.is_over();
             if over {
-                observer.check_leftovers(&servers, plan.chaos + SETTLED, now);
+                observer.check_leftovers(&servers, plan.chaos + SETTLED + farthest, now);
             } else if now > plan.chaos + LIMIT {
                 observer.violation(now, "the run does not end");
             }
