@@ -16,6 +16,8 @@ mod periodic;
 #[allow(dead_code, reason = "it serves the whole suite")]
 #[path = "../../tests/tests/behaviour/support.rs"]
 mod support;
+#[path = "../../tests/tests/behaviour/values.rs"]
+mod values;
 
 use lock_etcd::EtcdStore;
 use lock_tests::Fixture;

@@ -10,6 +10,8 @@
 //! directly would fail for field names such as `@type` and for newtypes in tagged enums (see the
 //! README of ron 0.12).
 
+mod compare;
+mod error;
 mod to_value;
 mod value;
 
@@ -20,10 +22,11 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 
+use self::compare::changed_path;
+pub(crate) use self::error::EncodingError;
+use self::error::{changed, not_read_back, undecodable, unserializable};
 use self::to_value::to_value;
 pub(crate) use self::value::Value;
-
-pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The fields of a JSON object, kept as raw text because a `serde_json::Value` would sort maps and
 /// round large integers.
@@ -34,6 +37,7 @@ pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 
 /// The only field of a JSON object that wraps RON text.
 const RON_FIELD: &str = "$ron";
+const TOO_DEEP: &str = "the value is nested too deeply";
 
 /// Encodes `value` as JSON. Falls back to RON if the JSON does not decode to the same value, and
 /// fails if neither does.
@@ -47,45 +51,30 @@ fn encode_either(
     to_value: &dyn Fn() -> serde_json::Result<Value>,
     read_back: ReadBack,
 ) -> Result<Box<RawValue>, EncodingError> {
+    let written = to_value().map_err(unserializable)?;
     let checked = |text: Box<RawValue>| {
-        let found = read_back(text.get()).map_err(|error| format!("deserialization failed: {error}"))?;
-        Ok::<_, EncodingError>((found, text))
-    };
-    let as_json = || match to_json()? {
-        text if is_ron(text.get()) => {
-            Err(format!("the value's first field is named `{RON_FIELD}`, which is reserved").into())
+        let read = read_back(text.get()).map_err(|error| not_read_back(&written, error))?;
+        match changed_path(&written, &read) {
+            None => Ok(text),
+            Some(path) => Err(changed(&path)),
         }
-        text => checked(text),
     };
-    let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(&to_value()?)? }))?);
-    let expected = to_value()?.sorted();
-    let unchanged = |(found, text): (Value, _)| match expected.changed_path(&found) {
-        None => Ok(text),
-        Some(path) => Err(changed(&path)),
-    };
-    let json_error = match as_json().and_then(unchanged) {
-        Ok(text) => return Ok(text),
-        Err(error) => error,
-    };
-    // Users do not choose RON, so its own errors mean nothing to them. But a field that changes
-    // even in RON is the cause, while JSON may also have changed others, such as a NaN.
-    as_ron().map_or(Err(json_error), unchanged)
-}
-
-fn changed(path: &str) -> EncodingError {
-    let part = match path.trim_start_matches('.') {
-        "" => "the value".to_owned(),
-        path => format!("the field `{path}`"),
-    };
-    let advice = "check its `Deserialize`, and serde attributes such as `skip_deserializing`";
-    format!("{part} is not read back as it was written; {advice}").into()
+    let json = to_json().ok().filter(|text| !is_ron(text.get()));
+    if let Some(Ok(text)) = json.map(checked) {
+        return Ok(text);
+    }
+    // A field that fails even in RON is the cause, while JSON may also change others, such as a
+    // NaN.
+    let ron = ron::to_string(&written).map_err(|_| TOO_DEEP)?;
+    checked(to_raw_value(&json!({ RON_FIELD: ron }))?)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError> {
-    match from_ron(text)? {
-        Some(value) => Ok(T::deserialize(value)?),
-        None => Ok(serde_json::from_str(text)?),
-    }
+    let decoded = match from_ron(text)? {
+        Some(value) => serde_path_to_error::deserialize(value),
+        None => serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(text)),
+    };
+    decoded.map_err(undecodable)
 }
 
 /// Returns `None` if `text` is plain JSON.
@@ -93,15 +82,17 @@ fn from_ron(text: &str) -> Result<Option<Value>, EncodingError> {
     if is_ron(text)
         && let Some(ron) = field::<String>(&serde_json::from_str(text)?, RON_FIELD)
     {
-        return Ok(Some(ron::from_str(&ron)?));
+        return Ok(Some(
+            ron::from_str(&ron).map_err(|_| format!("{TOO_DEEP}, or damaged"))?,
+        ));
     }
     Ok(None)
 }
 
-/// Decodes `text` as `T`, and converts the result to a sorted [`Value`]. Callers compare these
+/// Decodes `text` as `T`, and converts the result to a [`Value`]. Callers compare these
 /// `Value`s, so `T` need not implement `PartialEq`.
 pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<Value, EncodingError> {
-    Ok(to_value(&decode::<T>(text)?)?.sorted())
+    to_value(&decode::<T>(text)?).map_err(unserializable)
 }
 
 /// Decodes a field. Returns `None` if it is missing or is not a `T`.
@@ -118,7 +109,7 @@ pub(crate) fn object<'a, V: std::fmt::Display>(fields: impl IntoIterator<Item = 
 /// Returns a hash of `value` that does not depend on the order of a map's entries. It is stored, so
 /// it must not depend on the version of any library either.
 pub(crate) fn hash_value<T: Serialize + ?Sized>(value: &T) -> Result<String, EncodingError> {
-    Ok(sha256(&to_value(value)?.canonical()))
+    Ok(sha256(&to_value(value).map_err(unserializable)?.canonical()))
 }
 
 /// Returns the SHA-256 hash of `bytes`, in hexadecimal.

@@ -113,11 +113,20 @@ impl Compound {
         self.bytes.into_iter().map(Value::byte).chain(self.parts)
     }
 
-    fn into_seq(self) -> Result<Value, Error> {
+    fn into_elements(self) -> Value {
         if self.parts.is_empty() {
-            return Ok(in_variant(self.variant, Value::ByteSeq(self.bytes)));
+            Value::ByteSeq(self.bytes)
+        } else {
+            Value::Seq(self.into_parts().collect())
         }
-        Ok(in_variant(self.variant, Value::Seq(self.into_parts().collect())))
+    }
+
+    fn into_seq(self) -> Result<Value, Error> {
+        Ok(self.into_elements())
+    }
+
+    fn into_tuple(self) -> Result<Value, Error> {
+        Ok(in_variant(self.variant, Value::Tuple(Box::new(self.into_elements()))))
     }
 
     fn into_map(self) -> Result<Value, Error> {
@@ -152,9 +161,9 @@ macro_rules! parts {
 
 parts! {
     SerializeSeq { serialize_element() } => into_seq;
-    SerializeTuple { serialize_element() } => into_seq;
-    SerializeTupleStruct { serialize_field() } => into_seq;
-    SerializeTupleVariant { serialize_field() } => into_seq;
+    SerializeTuple { serialize_element() } => into_tuple;
+    SerializeTupleStruct { serialize_field() } => into_tuple;
+    SerializeTupleVariant { serialize_field() } => into_tuple;
     SerializeMap { serialize_key() serialize_value() } => into_map;
     SerializeStruct { serialize_field(field) } => into_map;
     SerializeStructVariant { serialize_field(field) } => into_map;
@@ -168,7 +177,10 @@ mod tests {
     fn only_sequence_of_bytes_is_packed() {
         assert_eq!(to_value(&vec![7_u8, 255]).unwrap(), Value::ByteSeq(vec![7, 255]));
         let mixed = [7, 256, 8];
-        assert_eq!(to_value(&mixed).unwrap(), Value::Seq(mixed.map(Value::Unsigned).into()));
+        assert_eq!(
+            to_value(&mixed[..]).unwrap(),
+            Value::Seq(mixed.map(Value::Unsigned).into())
+        );
         let map = std::collections::BTreeMap::from([(1, 2)]);
         assert_eq!(
             to_value(&map).unwrap(),

@@ -31,11 +31,13 @@ pub enum Value {
     String(String),
     /// A byte string.
     Bytes(Vec<u8>),
-    /// A sequence, or a tuple.
+    /// A sequence, which may be a set.
     Seq(Vec<Value>),
     /// A sequence of integers from 0 to 255. serde writes a `Vec<u8>` as a sequence, which would
     /// take 32 times its size as a `Seq`.
     ByteSeq(Vec<u8>),
+    /// A `Seq` or `ByteSeq` whose order matters: a tuple, or an array.
+    Tuple(Box<Value>),
     /// The entries of a map, in the order in which they were written.
     Map(Vec<(Value, Value)>),
     /// A map whose keys are the names of fields or variants, so that an error may show them.
@@ -67,34 +69,12 @@ impl Value {
         matches!(self, Self::Unit | Self::None | Self::Some(_))
     }
 
-    /// Returns the path to a part in which two [`sorted`](Self::sorted) values differ, such as
-    /// `.lines[…].id`. It shows no data, which may be secret.
-    pub(super) fn changed_path(&self, other: &Self) -> Option<String> {
-        match (self, other) {
-            _ if self == other => None,
-            // A changed field can pair the wrong elements. Those differ only in fields that are
-            // sorted after it, so the least path is the cause.
-            (Self::Seq(ours), Self::Seq(theirs)) if ours.len() == theirs.len() => {
-                let paths = ours
-                    .iter()
-                    .zip(theirs)
-                    .filter_map(|(our, their)| our.changed_path(their));
-                paths.min().map(|path| format!("[…]{path}"))
-            }
-            (Self::Map(ours) | Self::Struct(ours), Self::Map(theirs) | Self::Struct(theirs)) => {
-                let (key, rest) = (0..ours.len().max(theirs.len())).find_map(|index| {
-                    match (ours.get(index), theirs.get(index)) {
-                        (Some((key, our)), Some((same, their))) if key == same => Some((key, our.changed_path(their)?)),
-                        // The lesser key is missing on the other side.
-                        (our, their) => Some((&our.into_iter().chain(their).min()?.0, String::new())),
-                    }
-                })?;
-                Some(match (self, key) {
-                    (Self::Struct(_), Self::String(name)) => format!(".{name}{rest}"),
-                    _ => format!("[…]{rest}"),
-                })
-            }
-            _ => Some(String::new()),
+    /// Returns how a path shows the entry with this key. The keys of a map are data, so it hides
+    /// them.
+    pub(super) fn path_to(&self, key: &Self) -> String {
+        match (self, key) {
+            (Self::Struct(_), Self::String(name)) => format!(".{name}"),
+            _ => "[…]".to_owned(),
         }
     }
 
@@ -116,6 +96,7 @@ impl Value {
             Self::String(text) => ('t', text.clone().into()),
             Self::Bytes(bytes) => ('y', bytes.clone()),
             Self::ByteSeq(bytes) => ('o', bytes.clone()),
+            Self::Tuple(elements) => return elements.canonical(),
             Self::Seq(elements) => ('l', elements.iter().flat_map(Self::canonical).collect()),
             Self::Map(entries) | Self::Struct(entries) => {
                 let entries = entries
@@ -127,23 +108,6 @@ impl Value {
             }
         };
         [format!("{kind}{}:", content.len()).into(), content].concat()
-    }
-
-    /// Sorts the elements for comparison, because equal hash maps and sets can iterate in different
-    /// orders.
-    pub(super) fn sorted(self) -> Self {
-        fn sort<T: Ord>(parts: impl Iterator<Item = T>) -> Vec<T> {
-            let mut parts: Vec<T> = parts.collect();
-            parts.sort_unstable();
-            parts
-        }
-        match self {
-            Self::ByteSeq(bytes) => Self::ByteSeq(sort(bytes.into_iter())),
-            Self::Seq(elements) => Self::Seq(sort(elements.into_iter().map(Self::sorted))),
-            Self::Map(entries) => Self::Map(sort(entries.into_iter().map(|(k, v)| (k.sorted(), v.sorted())))),
-            Self::Struct(fields) => Self::Struct(sort(fields.into_iter().map(|(k, v)| (k, v.sorted())))),
-            scalar => scalar,
-        }
     }
 }
 
@@ -160,6 +124,7 @@ impl Serialize for Value {
             Self::String(text) => serializer.serialize_str(text),
             Self::Bytes(bytes) => serializer.serialize_bytes(bytes),
             Self::ByteSeq(bytes) => serializer.collect_seq(bytes),
+            Self::Tuple(elements) => elements.serialize(serializer),
             Self::Seq(elements) => serializer.collect_seq(elements),
             Self::Map(entries) | Self::Struct(entries) => {
                 serializer.collect_map(entries.iter().map(|(key, value)| (key, value)))
@@ -247,6 +212,7 @@ impl<'de> Deserializer<'de> for Value {
             Self::String(text) => visitor.visit_string(text),
             Self::Bytes(bytes) => visitor.visit_byte_buf(bytes),
             Self::ByteSeq(bytes) => SeqDeserializer::new(bytes.into_iter().map(Self::byte)).deserialize_any(visitor),
+            Self::Tuple(elements) => elements.deserialize_any(visitor),
             Self::Seq(elements) => SeqDeserializer::new(elements.into_iter()).deserialize_any(visitor),
             Self::Map(entries) | Self::Struct(entries) => {
                 MapDeserializer::new(entries.into_iter()).deserialize_any(visitor)

@@ -50,6 +50,7 @@ mod subscribers;
 mod support;
 mod templates;
 mod tracing;
+mod values;
 mod waiting;
 
 use lock_tests::sqlite_store::SqliteStore;

@@ -1,17 +1,12 @@
 //! `once`: a success is cached, and later calls get the cached result instead of running.
 
-use std::collections::{BTreeMap, HashMap};
-use std::ffi::CString;
 use std::fmt::Debug;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, held, ms, soon};
 use lock_tests::{Fixture, spawn, within};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize, Serializer};
-use serde_json::json;
-use serde_json::value::to_raw_value;
+use serde::Serialize;
 
 use crate::each_backend_or_store;
 use crate::support::{BodyError, End, end};
@@ -363,205 +358,6 @@ async fn fingerprint_borrows_its_values_and_is_checked_before_any_request() {
     );
 }
 
-/// Returns what a second call gets after a first one has returned `value`.
-async fn cached<T: Serialize + DeserializeOwned>(locks: &LockManager, value: T) -> Result<T, LockError> {
-    locks.forget("value").await.unwrap();
-    let first = locks.lock("value").run_once(DAY, async { Ok::<_, ()>(value) });
-    assert!(first.await.unwrap().is_ok());
-    let second = locks.lock("value").run_once(DAY, async { Err::<T, _>("it ran again") });
-    second.await.map(Result::unwrap)
-}
-
-/// Compares the `Debug` output, because NaN is not equal to itself.
-async fn assert_round_trips<T: Serialize + DeserializeOwned + Debug>(locks: &LockManager, value: T) {
-    let expected = format!("{value:?}");
-    assert_eq!(format!("{:?}", cached(locks, value).await.expect(&expected)), expected);
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Id(u64);
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "@type")]
-enum Event {
-    Paid {
-        id: Id,
-        note: Option<String>,
-        #[serde(flatten)]
-        rest: BTreeMap<String, serde_json::Value>,
-    },
-}
-
-/// Distinguishes a missing field from `null`, with the usual double `Option`.
-#[derive(Debug, Serialize, Deserialize)]
-struct Patch {
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
-    name: Option<Option<String>>,
-}
-
-fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, D::Error> {
-    Option::deserialize(field).map(Some)
-}
-
-#[tokio::test]
-async fn cached_values_round_trip_unchanged() {
-    each_backend_or_store(async |fixture| {
-        let locks = fixture.manager();
-        assert_round_trips(locks, Some(())).await;
-        assert_round_trips(locks, vec![None, Some(None), Some(Some(None)), Some(Some(Some(1)))]).await;
-        assert_round_trips(locks, (f64::NAN, Some(f32::INFINITY), f64::NEG_INFINITY, -0.0, 0.1_f32)).await;
-        assert_round_trips(locks, HashMap::from([((1, "a\0\u{1}".to_owned()), u128::MAX)])).await;
-        assert_round_trips(locks, (u128::MAX, i128::MIN)).await;
-        assert_round_trips(locks, Some(json!(null))).await;
-        assert_round_trips(locks, json!({"$ron": "Some(1)"})).await;
-        assert_round_trips(locks, Patch { name: Some(None) }).await;
-        let rest = BTreeMap::from([("more".to_owned(), json!([null, 1.5]))]);
-        let (id, note) = (Id(7), None);
-        assert_round_trips(locks, Event::Paid { id, note, rest }).await;
-    })
-    .await;
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(untagged)]
-enum Ids {
-    One(Id),
-    Many(Vec<u64>),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Status {
-    Open,
-    Held(Id),
-    Split(u8, i8),
-    Sent { to: char },
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "@type")]
-enum Change {
-    Edit {
-        #[serde(rename = "@id")]
-        id: Id,
-        status: Vec<Status>,
-        note: Option<Option<String>>,
-        seats: BTreeMap<(u8, u8), Option<()>>,
-        rows: BTreeMap<u8, f32>,
-    },
-}
-
-#[tokio::test]
-async fn non_json_values_round_trip_inside_nested_types() {
-    let locks = &LockManager::in_memory();
-    let all = || {
-        vec![
-            Status::Open,
-            Status::Held(Id(1)),
-            Status::Split(2, -3),
-            Status::Sent { to: '"' },
-        ]
-    };
-    let change = Change::Edit {
-        id: Id(7),
-        status: all(),
-        note: Some(None),
-        seats: [((1, 2), Some(())), ((1, 3), None)].into(),
-        // The second number changes if it is parsed as an `f64` and then narrowed.
-        rows: [(1, f32::NAN), (2, 7.038531e-26)].into(),
-    };
-    assert_round_trips(locks, change).await;
-    assert_round_trips(locks, (Ids::One(Id(7)), all(), f64::NAN)).await;
-    let name = Some(Some("a".into()));
-    assert_round_trips(locks, (Patch { name }, f64::NAN)).await;
-    assert_round_trips(locks, (json!({"a": [1.0, 1e300, null, {}, []]}), i128::MIN, f64::NAN)).await;
-    assert_round_trips(
-        locks,
-        (to_raw_value(&[1]).unwrap(), CString::new("a").unwrap(), f64::NAN),
-    )
-    .await;
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Row {
-    #[serde(skip_deserializing)]
-    id: u64,
-    name: String,
-}
-
-#[tokio::test]
-async fn field_that_is_not_read_back_is_named_without_its_value() {
-    #[derive(Debug, Serialize, Deserialize)]
-    struct Page {
-        mean: f64,
-        rows: HashMap<String, Vec<Row>>,
-    }
-    async fn refusal<T: Serialize + DeserializeOwned + Debug>(value: T) -> String {
-        let error = cached(&LockManager::in_memory(), value).await.unwrap_err();
-        assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
-        let text = std::error::Error::source(&error).unwrap().to_string();
-        assert!(!text.contains("4711") && !text.contains("secret"), "{text}");
-        text
-    }
-    let row = |id, name: &str| Row { id, name: name.into() };
-    assert!(refusal(row(4711, "secret")).await.contains("the field `id`"));
-    let rows = [("secret".into(), vec![row(0, "z"), row(4711, "a")])].into();
-    let text = refusal(Page { mean: f64::NAN, rows }).await;
-    assert!(text.contains("the field `rows[…][…].id`"), "{text}");
-}
-
-#[tokio::test]
-async fn order_of_set_is_no_change() {
-    let set: std::collections::HashSet<_> = (0..100).map(|number| (number, number.to_string())).collect();
-    assert_eq!(cached(&LockManager::in_memory(), set.clone()).await.unwrap(), set);
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Report {
-    #[serde(skip)]
-    draft: Option<u8>,
-    pages: f64,
-    /// In JSON this field would silently be read as `None`, because serde cannot parse numeric map
-    /// keys in a flattened field.
-    #[serde(flatten)]
-    index: Option<Index>,
-}
-
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Index {
-    chapters: BTreeMap<u8, u8>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(untagged)]
-enum Reading {
-    Json(serde_json::Value),
-    Number(f64),
-}
-
-#[tokio::test]
-async fn round_trip_check_rejects_changed_value_but_allows_unserialized_field() {
-    // The first variant reads NaN as `null`.
-    let changed = cached(&LockManager::in_memory(), Reading::Number(f64::NAN)).await;
-    assert!(
-        matches!(changed, Err(LockError::UnreadableResult { .. })),
-        "{changed:?}"
-    );
-    for pages in [2.0, f64::INFINITY] {
-        let index = || {
-            Some(Index {
-                chapters: [(1, 2)].into(),
-            })
-        };
-        let report = Report {
-            draft: Some(1),
-            pages,
-            index: index(),
-        };
-        let read = cached(&LockManager::in_memory(), report).await.unwrap();
-        assert_eq!((read.draft, read.pages, read.index), (None, pages, index()));
-    }
-}
-
 #[tokio::test]
 async fn result_is_cached_even_if_nested_guard_outlives_body() {
     each_backend_or_store(async |fixture| {
@@ -575,41 +371,6 @@ async fn result_is_cached_even_if_nested_guard_outlives_body() {
         assert_eq!(second.run_once(DAY, async { Ok::<_, ()>(2) }).await.unwrap(), Ok(1));
         assert!(locks.inspect("job").await.unwrap().is_some());
         kept.unwrap().release().await.unwrap();
-    })
-    .await;
-}
-
-#[derive(Debug, Deserialize)]
-enum Unstorable {
-    Fails,
-    Panics,
-}
-
-impl Serialize for Unstorable {
-    fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
-        match self {
-            Self::Fails => Err(serde::ser::Error::custom("it is secret")),
-            Self::Panics => panic!("this code panics on purpose"),
-        }
-    }
-}
-
-#[tokio::test]
-async fn unserializable_success_still_prevents_second_run() {
-    each_backend_or_store(async |fixture| {
-        let error = cached(fixture.manager(), Unstorable::Fails).await.unwrap_err();
-        assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
-        let source = std::error::Error::source(&error).unwrap().to_string();
-        assert!(source.contains("it is secret"), "{source}");
-
-        let call = || {
-            fixture
-                .manager()
-                .lock("panic")
-                .run_once(DAY, async { Ok::<_, ()>(Unstorable::Panics) })
-        };
-        assert!(spawn(call()).await.unwrap_err().is_panic());
-        assert!(matches!(call().await, Err(LockError::UnreadableResult { .. })));
     })
     .await;
 }

@@ -1,0 +1,101 @@
+//! Compares a value with what was read back. Rounding is no change, and neither is the order of a
+//! map or a sequence, because equal hash maps and sets iterate in different orders.
+
+use std::collections::VecDeque;
+
+use super::value::Value;
+
+/// A duration that is written as a float of seconds may lose a nanosecond each way.
+const ABSOLUTE_TOLERANCE: f64 = 2e-9;
+/// A decimal type that is written as a float may change its last digit.
+const RELATIVE_TOLERANCE: f64 = 1e-15;
+
+/// Returns the path to a part that has changed, such as `.lines[…].id`. It shows no data, which may
+/// be secret.
+pub(super) fn changed_path(written: &Value, read: &Value) -> Option<String> {
+    let is_same = match (written, read) {
+        _ if written == read => true,
+        (Value::Float(written), Value::Float(read)) => is_rounded(f64::from_bits(*written), f64::from_bits(*read)),
+        (Value::String(written), Value::String(read)) => written.strip_prefix('-') == Some(read) && is_zero(read),
+        (Value::ByteSeq(written), Value::ByteSeq(read)) => sorted(written) == sorted(read),
+        (Value::Tuple(written), Value::Tuple(read)) => match (&**written, &**read) {
+            (Value::Seq(written), Value::Seq(read)) if written.len() == read.len() => {
+                let path = written
+                    .iter()
+                    .zip(read)
+                    .find_map(|(one, other)| changed_path(one, other))?;
+                return Some(format!("[…]{path}"));
+            }
+            _ => false,
+        },
+        // `commit_with` may get an array where the function returns a `Vec`, or the reverse.
+        (Value::Tuple(written), _) => return changed_path(written, read),
+        (_, Value::Tuple(read)) => return changed_path(written, read),
+        (Value::Seq(written), Value::Seq(read)) => {
+            return unmatched(written, read, changed_path).map(|(_, path)| format!("[…]{path}"));
+        }
+        (Value::Map(entries) | Value::Struct(entries), Value::Map(read) | Value::Struct(read)) => {
+            let ((key, _), path) = unmatched(entries, read, changed_entry)?;
+            return Some(written.path_to(key) + &path);
+        }
+        _ => false,
+    };
+    (!is_same).then(String::new)
+}
+
+fn changed_entry(written: &(Value, Value), read: &(Value, Value)) -> Option<String> {
+    match changed_path(&written.0, &read.0) {
+        None => changed_path(&written.1, &read.1),
+        Some(_) => Some(String::new()),
+    }
+}
+
+/// Returns an item without a counterpart, and the path in which it differs from the closest one.
+fn unmatched<'a, T: Ord>(
+    written: &'a [T],
+    read: &'a [T],
+    changed: fn(&T, &T) -> Option<String>,
+) -> Option<(&'a T, String)> {
+    let in_place: Vec<_> = written
+        .iter()
+        .zip(read)
+        .map(|(one, other)| changed(one, other))
+        .collect();
+    // After sorting, the first candidate nearly always matches. But rounding can change that order.
+    let moved = |items: &'a [T]| {
+        let has_moved = |(_, index): &(_, usize)| in_place.get(*index) != Some(&None);
+        sorted(&Vec::from_iter(items.iter().zip(0..).filter(has_moved)))
+    };
+    let mut candidates = VecDeque::from(moved(read));
+    'items: for (item, index) in moved(written) {
+        let mut closest = String::new();
+        for (position, (candidate, its_index)) in candidates.iter().enumerate() {
+            // Comparing a pair again would double the time for each level of nesting.
+            let known = in_place.get(index).filter(|_| index == *its_index).cloned();
+            let Some(path) = known.unwrap_or_else(|| changed(item, candidate)) else {
+                candidates.remove(position);
+                continue 'items;
+            };
+            // Fields are compared in the order of their names, so a later one means more agreement.
+            closest = closest.max(path);
+        }
+        return Some((item, closest));
+    }
+    candidates.front().map(|(added, _)| (*added, String::new()))
+}
+
+fn sorted<T: Ord + Copy>(items: &[T]) -> Vec<T> {
+    let mut items = items.to_vec();
+    items.sort_unstable();
+    items
+}
+
+fn is_rounded(written: f64, read: f64) -> bool {
+    written.is_finite() && (written - read).abs() <= ABSOLUTE_TOLERANCE + RELATIVE_TOLERANCE * written.abs()
+}
+
+/// Accepts `0`, `0.00` and `0E-8`.
+fn is_zero(text: &str) -> bool {
+    let mut mantissa = text.chars().take_while(|character| !matches!(character, 'e' | 'E'));
+    text.parse() == Ok(0.0) && mantissa.all(|character| matches!(character, '0' | '.'))
+}

@@ -1,0 +1,101 @@
+//! Says why a value cannot be stored or read. serde's own messages quote the value, which may be
+//! secret.
+
+use serde_path_to_error::{Path, Segment};
+
+use super::value::Value;
+
+pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
+
+/// An error of a `Deserialize` implementation. Its `Debug` output has no data either.
+#[derive(thiserror::Error)]
+#[error("{reason}")]
+pub(super) struct Undecodable {
+    reason: String,
+    /// It does not tell fields from the keys of a map, so it must not be shown as it is.
+    path: Path,
+}
+
+impl std::fmt::Debug for Undecodable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.reason.fmt(f)
+    }
+}
+
+pub(super) fn undecodable(error: serde_path_to_error::Error<serde_json::Error>) -> EncodingError {
+    let (path, text) = (error.path().clone(), error.inner().to_string());
+    let kinds = [
+        "invalid type",
+        "invalid value",
+        "invalid length",
+        "unknown variant",
+        "unknown field",
+    ];
+    let kind = kinds.into_iter().find(|kind| text.starts_with(kind));
+    let reason = match (kind, text.rsplit_once(", expected ")) {
+        _ if !error.inner().is_data() || text.starts_with("missing field `") => text,
+        (Some(kind @ ("invalid type" | "unknown variant")), Some((_, expected))) => {
+            format!("{kind}, expected {expected}")
+        }
+        _ => kind.unwrap_or("its `Deserialize` has refused it").to_owned(),
+    };
+    Box::new(Undecodable { reason, path })
+}
+
+/// Keeps a serializer's message up to where it may begin to quote.
+pub(super) fn unserializable(error: serde_json::Error) -> EncodingError {
+    let text = error.to_string();
+    let is_prose = |character: char| character.is_alphabetic() || " ,-".contains(character);
+    match text.split_once(|character| !is_prose(character)) {
+        Some((prose, _)) => format!("serialization failed: {prose}…").into(),
+        None => format!("serialization failed: {text}").into(),
+    }
+}
+
+/// Adds the field to an error from reading `written` back.
+pub(super) fn not_read_back(written: &Value, error: EncodingError) -> EncodingError {
+    let Some(Undecodable { reason, path }) = error.downcast_ref() else {
+        return error;
+    };
+    let (mut shown, mut value) = (String::new(), written);
+    for segment in path {
+        let Some((step, inner)) = follow(value, segment) else {
+            break;
+        };
+        shown += &step;
+        value = inner;
+    }
+    let advice = "check that its `Serialize` and `Deserialize` agree";
+    format!("{} cannot be deserialized ({reason}); {advice}", part(&shown)).into()
+}
+
+/// Returns how a path shows `segment`, and the part of `value` that it leads to.
+fn follow<'a>(value: &'a Value, segment: &Segment) -> Option<(String, &'a Value)> {
+    match (value, segment) {
+        (Value::Tuple(elements), _) => follow(elements, segment),
+        (Value::Seq(elements), Segment::Seq { index }) => Some(("[…]".to_owned(), elements.get(*index)?)),
+        (
+            Value::Map(entries) | Value::Struct(entries),
+            Segment::Map { key: name } | Segment::Enum { variant: name },
+        ) => {
+            let keys = [Some(Value::String(name.clone())), name.parse().ok().map(Value::signed)];
+            let (key, inner) = entries
+                .iter()
+                .find(|(key, _)| keys.iter().flatten().any(|it| it == key))?;
+            Some((value.path_to(key), inner))
+        }
+        _ => None,
+    }
+}
+
+pub(super) fn changed(path: &str) -> EncodingError {
+    let advice = "check its `Deserialize`, and serde attributes such as `skip_deserializing`";
+    format!("{} is not read back as it was written; {advice}", part(path)).into()
+}
+
+fn part(path: &str) -> String {
+    match path.trim_start_matches('.') {
+        "" => "the value".to_owned(),
+        path => format!("the field `{path}`"),
+    }
+}
