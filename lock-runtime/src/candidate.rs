@@ -1,10 +1,11 @@
 //! [`Candidate`]: one replica's attempts to acquire a lock, for as long as the replica runs.
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::unconstrained;
+use futures_util::future::{Either, select};
 
 use crate::background::backoff::JitteredBackoff;
 use crate::background::runtime::BackgroundRuntime;
@@ -75,9 +76,9 @@ impl Candidate {
 
 /// Returns the output of `future`, or `None` as soon as a shutdown begins.
 pub(crate) async fn until_shutdown<F: Future>(context: &ManagerContext, future: F) -> Option<F::Output> {
-    tokio::select! {
-        biased;
-        () = unconstrained(context.shutdown_started.cancelled()) => None,
-        output = future => Some(output),
+    // `select!` would need tokio's budget, and `unconstrained` would also lift it for `future`.
+    match select(pin!(context.shutdown_started.cancelled()), pin!(future)).await {
+        Either::Left(_) => None,
+        Either::Right((output, _)) => Some(output),
     }
 }

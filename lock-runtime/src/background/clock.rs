@@ -66,7 +66,7 @@ impl Clock {
     /// the real clock. If tokio's time is not between them, its clock is paused.
     pub(crate) fn for_caller() -> Self {
         let before = Instant::now();
-        let tokio = tokio::time::Instant::now().into_std();
+        let tokio = tokio_now();
         let after = Instant::now();
         if before <= tokio && tokio <= after {
             Self::Real
@@ -80,7 +80,7 @@ impl Clock {
             Self::Real => real_now(),
             Self::Paused => {
                 let (instant, moment) = *ORIGIN;
-                let now = tokio::time::Instant::now().into_std();
+                let now = tokio_now();
                 // `now` is earlier than `ORIGIN` if the clock was paused before `ORIGIN` was
                 // initialized.
                 match now.checked_duration_since(instant) {
@@ -119,6 +119,14 @@ impl Clock {
             };
             tokio::time::sleep(delay).await;
         }
+    }
+}
+
+fn tokio_now() -> Instant {
+    if super::thread_exit::is_tokio_gone() {
+        Instant::now()
+    } else {
+        tokio::time::Instant::now().into_std()
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 
+use crate::background::thread_exit;
 use crate::sync::Mutex;
 
 type Request<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -28,9 +29,11 @@ impl<T: Send + 'static> Task<T> {
 
     /// Polls `request` once on this thread, and on `runtime` after it has been woken. So it begins
     /// without a thread switch, and does not need the caller to go on.
+    ///
+    /// The first poll must not use the current runtime, which is the caller's or none. Entering
+    /// `runtime` would panic in a destructor that `tokio::spawn` runs.
     pub(crate) fn begin_here(runtime: &Handle, mut request: Request<T>) -> Self {
-        // A thread that is exiting cannot enter a runtime.
-        if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
+        if thread_exit::is_tokio_gone() {
             return Self::spawn(runtime, request);
         }
         let (sender, output) = oneshot::channel();
@@ -39,7 +42,7 @@ impl<T: Send + 'static> Task<T> {
             state: Mutex::new(State::Polling),
         });
         let first_poll = catch_unwind(AssertUnwindSafe(|| {
-            let (_entered, waker) = (runtime.enter(), Arc::clone(&waker).into());
+            let waker = Arc::clone(&waker).into();
             pin!(unconstrained(&mut request)).poll(&mut Context::from_waker(&waker))
         }));
         match first_poll {

@@ -46,6 +46,12 @@ pub(crate) fn wait_at_thread_exit() {
     let _ = THIS_THREAD.try_with(|_| ());
 }
 
+/// Returns true if this thread is exiting, and has destroyed tokio's thread-locals. Parts of tokio
+/// then panic.
+pub(crate) fn is_tokio_gone() -> bool {
+    tokio::runtime::Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed())
+}
+
 impl UnfinishedReleases {
     fn of_this_thread() -> Self {
         match thread::current().name() {

@@ -16,7 +16,7 @@ use crate::options::{Caller, LockMode};
 
 thread_local! {
     /// Holds the handles of the bodies that are being polled, from outermost to innermost.
-    static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { handles: Vec::new(), tasks: Vec::new() }) };
+    static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases::NONE) };
 }
 
 tokio::task_local! {
@@ -35,6 +35,17 @@ struct HeldLeases {
 }
 
 impl HeldLeases {
+    const NONE: Self = Self {
+        handles: Vec::new(),
+        tasks: Vec::new(),
+    };
+
+    /// Also works in the destructor of another thread-local.
+    fn with<T>(read: impl Fn(&Self) -> T) -> T {
+        let found = HELD_LEASES.try_with(|held| read(&held.borrow()));
+        found.unwrap_or_else(|_| read(&Self::NONE))
+    }
+
     fn push(&mut self, handle: LeaseHandle, task: Option<task::Id>) {
         self.handles.push(handle);
         self.tasks.push(task);
@@ -71,12 +82,12 @@ impl HeldLeases {
 /// ```
 #[must_use]
 pub fn current() -> Option<Lease> {
-    HELD_LEASES.with_borrow(|held| held.held_in(task::try_id()).next().map(|handle| handle.lease().clone()))
+    HeldLeases::with(|held| held.held_in(task::try_id()).next().map(|handle| handle.lease().clone()))
 }
 
 /// Checks the leases of the bodies that enclose the body of `lease`, if that one is running here.
 pub(super) fn check_enclosing(lease: &Lease) -> Result<(), LockError> {
-    HELD_LEASES.with_borrow(|held| {
+    HeldLeases::with(|held| {
         let is_further_in = |other: &&LeaseHandle| !std::ptr::eq(other.inner(), lease.inner());
         let enclosing = held.held_in(task::try_id()).skip_while(is_further_in);
         enclosing
@@ -131,7 +142,7 @@ where
         output
     }
 
-    let handles = HELD_LEASES.with_borrow(|held| held.held_in(task::try_id()).cloned().collect());
+    let handles = HeldLeases::with(|held| held.held_in(task::try_id()).cloned().collect());
     let (worker, run) = (WORKER.try_with(Arc::clone).ok(), || run_within(handles, work));
     task::spawn_blocking(move || match worker {
         Some(worker) => WORKER.sync_scope(worker, run),
@@ -180,7 +191,7 @@ pub(crate) fn find_held(
     keys: &Keys,
     mode: LockMode,
 ) -> (Option<SurroundingLease>, Caller) {
-    HELD_LEASES.with_borrow(|held| {
+    HeldLeases::with(|held| {
         if held.handles.is_empty() {
             return (None, Caller::Outside);
         }

@@ -72,14 +72,18 @@ impl PendingRelease {
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         let written = async {
             for key in &self.written {
-                unconstrained(key.notified()).await;
+                key.notified().await;
             }
         };
-        tokio::select! {
-            biased;
-            outcome = self.task.join() => outcome.unwrap_or_else(|| ReleaseOutcome::Failed(runtime_ended())),
-            () = written, if !self.written.is_empty() => ReleaseOutcome::Released,
-        }
+        let outcome = async {
+            tokio::select! {
+                biased;
+                outcome = self.task.join() => outcome.unwrap_or_else(|| ReleaseOutcome::Failed(runtime_ended())),
+                () = written, if !self.written.is_empty() => ReleaseOutcome::Released,
+            }
+        };
+        // `select!` itself needs tokio's budget; see `Task::join`.
+        unconstrained(outcome).await
     }
 }
 

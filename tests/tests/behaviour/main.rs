@@ -14,6 +14,7 @@ mod blocking;
 mod compensation;
 mod conflicts;
 mod current;
+mod destructors;
 mod drop_order;
 mod duration_options;
 mod errors;

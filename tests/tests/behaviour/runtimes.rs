@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Instant;
 
+use futures_util::future::select;
 use lock_runtime::jobs::Outcome;
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
 use lock_tests::common::{
@@ -16,11 +17,9 @@ use lock_tests::{
     Fixture, RedisServer, SOON, TIMEOUT, each_backend, eventually, eventually_blocking, spawn, until_renewed,
 };
 use tokio::runtime::Builder;
+use tokio::task::coop::{consume_budget, has_budget_remaining, unconstrained};
 
 use crate::support::current_key;
-
-/// More calls than tokio's cooperative budget allows in one poll of a task.
-const IN_ONE_POLL: u64 = 150;
 
 #[test]
 fn in_memory_manager_can_be_created_outside_runtime() {
@@ -32,7 +31,7 @@ fn in_memory_manager_can_be_created_outside_runtime() {
 }
 
 /// Runs a future without any runtime.
-fn block_on<F: Future>(future: F) -> F::Output {
+pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     struct Unpark(Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -128,34 +127,45 @@ fn calls_in_one_poll(locks: &LockManager) {
     async fn queues(#[state] locks: &LockManager, id: u64) -> Result<Outcome<u64>, LockError> {
         Ok(Outcome::Done(id))
     }
-    for id in 0..IN_ONE_POLL {
-        match id % 4 {
-            0 => block_on(fails(locks, id)).unwrap(),
-            1 => block_on(retries(locks, id)).unwrap(),
-            2 => assert_eq!(block_on(skips(locks, id)).unwrap(), Some(id)),
-            _ => assert!(matches!(block_on(queues(locks, id)), Ok(Outcome::Done(_)))),
-        }
-    }
-    let held = block_on(locks.lock("held").acquire()).unwrap();
-    for _ in 0..IN_ONE_POLL {
-        assert!(block_on(locks.inspect("held")).unwrap().is_some());
-        assert!(block_on(locks.lock("held").try_acquire()).unwrap().is_none());
-    }
-    // These calls are enqueued as jobs, because the lock is held.
-    let _held = block_on(locks.lock("job:1").acquire()).unwrap();
-    for _ in 0..IN_ONE_POLL {
-        assert!(matches!(block_on(queues(locks, 1)), Ok(Outcome::Queued(_))));
-    }
+    block_on(fails(locks, 0)).unwrap();
+    block_on(retries(locks, 0)).unwrap();
+    assert_eq!(block_on(skips(locks, 0)).unwrap(), Some(0));
+    assert!(matches!(block_on(queues(locks, 0)), Ok(Outcome::Done(_))));
+    let once = locks.lock("once").run_once(LONG, async { Ok::<_, ()>(7) });
+    assert_eq!(block_on(once).unwrap(), Ok(7));
+    assert!(block_on(locks.forget("once")).unwrap());
+
+    let held = block_on(locks.lock("job:1").acquire()).unwrap();
+    assert!(block_on(locks.inspect("job:1")).unwrap().is_some());
+    assert!(block_on(locks.lock("job:1").try_acquire()).unwrap().is_none());
+    assert!(matches!(block_on(queues(locks, 1)), Ok(Outcome::Queued(_))));
+    block_on(held.extend()).unwrap();
     block_on(held.release()).unwrap();
+
+    let leadership = locks.lock("leader").campaign().unwrap();
+    while !leadership.is_leader() {
+        block_on(leadership.changed());
+    }
+    block_on(leadership.resign());
+    let (ran, mut runs) = tokio::sync::mpsc::unbounded_channel();
+    let schedule = locks.lock("report").every(LONG, |_| async { ran.send(()) });
+    block_on(select(pin!(schedule), pin!(unconstrained(runs.recv()))));
+    block_on(locks.shutdown(TIMEOUT));
 }
 
 #[test]
-fn foreign_executor_inside_tokio_task_does_not_exhaust_budget() {
+fn foreign_executor_inside_tokio_task_needs_no_budget() {
     for make in [runtime, threaded_runtime] {
         make().block_on(each_backend(async |fixture| {
             let locks = fixture.manager().clone();
             // All calls run in one poll of this task, so tokio never refills its cooperative budget.
-            spawn(async move { calls_in_one_poll(&locks) }).await.unwrap();
+            let calls = async move {
+                while has_budget_remaining() {
+                    consume_budget().await;
+                }
+                calls_in_one_poll(&locks);
+            };
+            spawn(calls).await.unwrap();
         }));
     }
 }
