@@ -178,3 +178,18 @@ async fn cancelled_unsent_acquire_sends_no_release() {
     let was_sent = proxy.requests_with("SET\r\n$11\r\nlock:unsent") > 0;
     assert!(was_sent || proxy.requests_with("lock:unsent") == 0);
 }
+
+#[tokio::test]
+async fn distant_connection_sends_release_script_once() {
+    let server = RedisServer::start();
+    let proxy = lock_tests::Proxy::to(&server);
+    let locks = lock_runtime::LockManager::connect(proxy.url()).await.unwrap();
+    // The first acquire creates the stream of fencing tokens.
+    let _first = locks.lock("first").acquire().await.unwrap();
+    let call = |number| locks.lock(format!("job:{number}")).wait(TIMEOUT).run(async {});
+    proxy.set_rtt(ms(250));
+    let calls = lock_tests::at_rate(100, 30, call).await;
+    assert!(calls.iter().all(|call| call.output.is_ok()));
+    locks.shutdown(Duration::ZERO).await;
+    assert_eq!(proxy.requests_with("local keys_per_lock"), 1);
+}

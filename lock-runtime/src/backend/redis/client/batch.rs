@@ -67,6 +67,8 @@ pub(super) struct Batch {
     streams: Vec<Arc<str>>,
     /// The script and the last key of the merged call.
     merged: Option<(&'static LuaScript, Arc<str>)>,
+    /// True if an earlier batch had the script's source, so that EVALSHA works.
+    pub(super) is_script_sent: bool,
     merged_keys: Encoded,
     merged_arguments: Encoded,
 }
@@ -138,7 +140,7 @@ impl Batch {
     }
 
     /// Appends the pipeline to `out`, and empties the batch. Returns `None` if it was empty.
-    pub(super) fn finish(&mut self, out: &mut Vec<u8>, is_script_cached: bool) -> Option<PendingReplies> {
+    pub(super) fn finish(&mut self, out: &mut Vec<u8>) -> Option<PendingReplies> {
         if self.senders.is_empty() {
             return None;
         }
@@ -146,7 +148,8 @@ impl Batch {
         if let Some((script, last_key)) = self.merged.take() {
             self.merged_keys.words(&[&last_key]);
             header(out, b'*', 3 + self.merged_keys.count + self.merged_arguments.count);
-            words(out, &script.command(is_script_cached));
+            words(out, &script.command(self.is_script_sent));
+            self.is_script_sent = true;
             words(out, &[itoa::Buffer::new().format(self.merged_keys.count)]);
             self.merged_keys.move_to(out);
             self.merged_arguments.move_to(out);

@@ -19,7 +19,7 @@ use futures_util::TryFutureExt;
 use futures_util::task::AtomicWaker;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, Pipeline, RedisConnectionInfo, RedisError, RedisResult, Value};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::sync::{Notify, oneshot};
 
 use super::batch::{Batch, KEPT_BYTES, Operation, PendingReplies, Replies};
@@ -49,8 +49,6 @@ struct Shared {
     is_closing: AtomicBool,
     /// The number of batches that received replies, even if their callers have stopped waiting.
     answered: AtomicU64,
-    /// True once the server has cached the script of [`Operation::Merged`], so that EVALSHA works.
-    is_script_cached: AtomicBool,
     clock: Clock,
 }
 
@@ -91,7 +89,6 @@ impl Multiplexer {
             has_work: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             answered: AtomicU64::new(0),
-            is_script_cached: AtomicBool::new(false),
             clock: Clock::for_caller(),
         });
         shared.socket.lock().stream = Some(stream);
@@ -176,8 +173,7 @@ impl Shared {
     }
 
     fn finish_batch(&self, queue: &mut Queue) {
-        let is_script_cached = self.is_script_cached.load(Ordering::Relaxed);
-        let pending = queue.batch.finish(&mut queue.output.bytes, is_script_cached);
+        let pending = queue.batch.finish(&mut queue.output.bytes);
         queue.pending.extend(pending.map(|pending| (pending, self.clock.now())));
     }
 
@@ -258,7 +254,8 @@ impl Driver {
     }
 
     async fn read(&self) -> RedisResult<Infallible> {
-        let (shared, mut stream) = (&self.0, SharedStream(Arc::clone(&self.0)));
+        // The parser reads only as much as its own buffer has room for, which starts small.
+        let (shared, mut stream) = (&self.0, BufReader::new(SharedStream(Arc::clone(&self.0))));
         // The `redis` crate does not export the type of the decoder.
         #[expect(clippy::default_trait_access)]
         let (mut decoder, mut replies, mut batch) = (Default::default(), Vec::new(), None);
@@ -273,9 +270,11 @@ impl Driver {
                 batch = Some(self.oldest_batch().ok_or_else(unexpected)?);
             }
             if let Some((pending, sent)) = batch.take_if(|(pending, _)| pending.count == replies.len()) {
-                if pending.has_merged_call {
-                    let is_unknown = matches!(replies.first(), Some(Value::ServerError(it)) if it.code() == "NOSCRIPT");
-                    shared.is_script_cached.store(!is_unknown, Ordering::Relaxed);
+                if pending.has_merged_call
+                    && matches!(replies.first(), Some(Value::ServerError(it)) if it.code() == "NOSCRIPT")
+                    && let Ok(queue) = &mut *shared.queue.lock()
+                {
+                    queue.batch.is_script_sent = false;
                 }
                 shared.answered.fetch_add(1, Ordering::Relaxed);
                 pending.deliver(&mut replies, shared.clock.now().since(sent));
