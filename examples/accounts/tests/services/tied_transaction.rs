@@ -289,3 +289,36 @@ async fn tied_serializable_transaction_keeps_lock_until_commit() {
     assert!(bank.locks.lock("a").try_acquire().await.unwrap().is_some());
     assert_eq!(bank.receipts(), "1");
 }
+
+#[tokio::test]
+async fn payments_add_no_entries_to_pg_stat_statements() {
+    #[lock_runtime::distributed_lock(key = "mail:<id>", on_conflict = "queue")]
+    async fn send_receipt(id: String) -> Result<(), LockError> {
+        Ok(())
+    }
+    let mut server = PostgresServer::start();
+    server.set("shared_preload_libraries", "pg_stat_statements");
+    server.sql(&format!(
+        "CREATE EXTENSION pg_stat_statements; ALTER ROLE shop SET pg_stat_statements.track = 'all';
+         SET ROLE shop; {}",
+        accounts::BOOKINGS
+    ));
+    let pool = pool_for(&server.url()).await;
+    let locks = LockManager::builder().sqlx_pool(&pool).connect().await.unwrap();
+    let _guard = locks.set_default();
+    server.sql("SELECT pg_stat_statements_reset()");
+    for number in 0..150 {
+        let id = format!("secret{number}");
+        pay(&pool, 1, &id, 500).await.unwrap();
+        let enqueue = async {
+            let mut tx = TiedTransaction::tie(pool.begin().await?).await?;
+            tx.enqueue(send_receipt(id.clone())).await?;
+            tx.commit().await
+        };
+        locks.lock(&*id).run(enqueue).await.unwrap().unwrap();
+    }
+    let entries = server.sql("SELECT count(*) FROM pg_stat_statements");
+    assert!((1..150).contains(&entries.parse::<u32>().unwrap()), "{entries}");
+    let with_key = "SELECT query FROM pg_stat_statements WHERE query ~ ('secret|' || encode('secret', 'hex'))";
+    assert_eq!(server.sql(with_key), "");
+}

@@ -296,15 +296,23 @@ impl fmt::Debug for TiedTransaction {
     }
 }
 
-/// Inlines `value` as `$1`, because a message with several statements cannot have parameters. The
-/// value is hex-encoded to prevent SQL injection, whatever the server's settings.
+/// Returns statements that run `sql` with `value` as `$1`, because a message with several
+/// statements cannot have parameters.
+///
+/// - The value is hex-encoded to prevent SQL injection, whatever the server's settings.
+/// - A setting carries it, because up to PostgreSQL 16, `pg_stat_statements` keeps the constants of
+///   a `CALL`, with an entry for each value.
+/// - `FOR UPDATE` locks nothing. Pgpool-II looks only at a message's first statement, and must see
+///   a write to keep the transaction's reads on the primary.
 fn bind(sql: &str, value: &str) -> String {
     let mut hex = String::with_capacity(value.len() * 2);
     for byte in value.bytes() {
         // Writing to a `String` cannot fail.
         let _ = write!(hex, "{byte:02x}");
     }
-    sql.replace("$1", &format!("convert_from(decode('{hex}', 'hex'), 'UTF8')"))
+    let value = format!("convert_from(decode('{hex}', 'hex'), 'UTF8')");
+    let call = sql.replace("$1", "current_setting('distributed_lock.argument')");
+    format!("SELECT set_config('distributed_lock.argument', {value}, true) IS NULL FOR UPDATE; {call}")
 }
 
 async fn execute(connection: &mut PgConnection, sql: String) -> Result<(), Error> {
