@@ -36,6 +36,8 @@ pub(crate) enum Warning {
     JobNotWithdrawn,
     #[cfg(feature = "queue")]
     OtherJobKey,
+    #[cfg(feature = "queue")]
+    RenamedArgument,
 }
 
 /// One token bucket per kind of warning, stored as `(time when full again, suppressed warnings)`.

@@ -161,3 +161,16 @@ async fn waiter_passes_unpolled_one_when_its_position_expires() {
     };
     drop(assert_sleeps(HOUR, join(permit(&other), release)).await.0.unwrap());
 }
+
+#[tokio::test(start_paused = true)]
+async fn real_time_between_two_jobs_delays_neither() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    for name in ["first", "second"] {
+        enqueue(&locks, &shop, name).at(SystemTime::now() + HOUR).await.unwrap();
+        std::thread::sleep(Duration::from_millis(30));
+    }
+    sleep(HOUR).await;
+    shop.worker(&locks).run_until_idle().await.unwrap();
+    assert_eq!(shop.finished(), ["first", "second"]);
+}

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{FailureReason, JobOutcome, JobState, Ticket};
+use lock_tests::traces::Traces;
 use lock_tests::{Backend, Fixture, TIMEOUT, each_backend, eventually, on_each_server};
 
 use crate::child::{Child, Servers};
@@ -156,7 +157,7 @@ async fn job_unsupported_for_one_hour_becomes_dead_letter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_waits_for_busy_worker_that_supports_it() {
+async fn job_waits_for_worker_that_is_busy_or_restarts() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let busy = WorkerTask::start(shop.worker(&locks).concurrency(1));
@@ -167,7 +168,10 @@ async fn job_waits_for_busy_worker_that_supports_it() {
     until_unsupported(&locks, 1).await;
     tokio::time::sleep(180 * MINUTE).await;
     assert_eq!(get_job(&locks, ticket).await.state(), JobState::Unsupported);
+    busy.abort().await;
+    tokio::time::sleep(59 * MINUTE).await;
     shop.open_gate(1);
+    let busy = shop.work(&locks);
     let end = promptly("it runs", locks.queue().wait(ticket)).await.unwrap();
     assert_eq!(end, JobOutcome::Done);
     old.stop().await;
@@ -193,10 +197,10 @@ fn set_payload(fixture: &Fixture, ticket: Ticket, payload: &str) {
 
 #[tokio::test]
 async fn job_of_compatible_version_runs() {
-    let fixture = Fixture::redis().await;
+    let (traces, fixture) = (Traces::of_process(), Fixture::redis().await);
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     for (from, to, ran_as) in [
-        // A missing argument gets its default, or `None`. An unknown argument is ignored.
+        // A missing argument gets its default, or `None`. Beside an unknown one, that is a warning.
         (r#""parcels":"#, r#""removed":"#, "0 parcels to here!"),
         (r#""note":"!""#, r#""removed":{"a":[1]}"#, "2 parcels to here"),
         (r#""address":"#, r#""destination":"#, "2 parcels to here!"),
@@ -212,6 +216,12 @@ async fn job_of_compatible_version_runs() {
         until_done(locks, ticket).await;
         worker.stop().await;
         assert_eq!(shop.finished().last().unwrap(), ran_as, "{to}");
+        let warnings = traces.events(|event| event.is_warning() && event.fields.get("ticket") == ticket.to_string());
+        assert_eq!(warnings.len(), usize::from(to.contains("removed")), "{to}");
+        for warning in warnings {
+            assert_eq!(warning.fields.get("unknown"), "removed");
+            assert_eq!(Some(warning.fields.get("missing")), from.split('"').nth(1));
+        }
     }
 }
 

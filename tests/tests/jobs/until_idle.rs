@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::JobState;
-use lock_tests::{Fixture, TIMEOUT, each_backend, poll_until, spawn, within};
+use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, each_backend, on_each_server, poll_until, spawn, within};
 use tokio::time::sleep;
 
 use crate::functions;
-use crate::support::{Action, Shop, counts, fail, get_job, hold, ms, old_worker, until_postponed, until_unsupported};
+use crate::support::{
+    Action, Shop, WorkerTask, counts, fail, get_job, hold, ms, old_worker, until_postponed, until_unsupported,
+};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -101,4 +103,32 @@ async fn only_worker_that_can_run_job_waits_for_it() {
         assert_eq!(shop.finished(), ["first", "second"]);
     })
     .await;
+}
+
+#[lock_runtime::distributed_lock(key = "order:<order>", on_conflict = "queue", on_lost = "continue", ttl = "1s", manager = shop)]
+async fn pack(#[state] shop: &Shop, order: u64) -> Result<(), crate::support::ShopError> {
+    shop.perform(order, "pack", &Action::Gate).await.map(drop)
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn worker_runs_all_jobs_of_dead_worker(backend: Backend) {
+    const JOBS: usize = 4;
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    let cut_off = LockManager::connect(proxy.url()).await.unwrap();
+    let shop = Shop::new(&cut_off);
+    for order in (0..).take(JOBS) {
+        cut_off.queue().enqueue(pack(&shop, order)).await.unwrap();
+    }
+    let dead = WorkerTask::start(shop.worker(&cut_off).job_ttl(ms(3_000)));
+    shop.until_running(JOBS).await;
+    proxy.freeze();
+    dead.abort().await;
+
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    shop.open_gate(JOBS);
+    drain(&shop, &locks).await;
+    assert_eq!(shop.finished().len(), JOBS);
 }

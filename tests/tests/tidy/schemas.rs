@@ -7,6 +7,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (11, "5bfd30102dbfe0ee"),
     (12, "7e9ed1506af76468"),
     (13, "e15a09734d1ae565"),
+    (14, "6a986be2b15bcd1c"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

@@ -55,6 +55,9 @@ pub(crate) const MIN_ATTEMPTS_AFTER_DEATHS: u32 = 2;
 /// [`JobBackend::start`]. Without this limit, a job whose arguments crash the deserializer would
 /// kill workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
+/// How the error of a job begins after its job lease has expired, also in Lua and SQL.
+pub(crate) const WORKER_STOPPED: &str =
+    "the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl`";
 /// How long the store remembers an ended job. Waiting callers read the outcome from this record.
 /// The record also stops a late retry of `enqueue` from adding the job again.
 pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
@@ -117,6 +120,7 @@ pub(crate) struct LeaseJobsRequest {
     /// Jobs that another worker marked unsupported but this one can run. They are leased first.
     pub(crate) supported: Vec<Uuid>,
     /// An unsupported job becomes a dead letter after this long, if every worker has checked it.
+    /// A worker counts for as long after its last request.
     pub(crate) max_unsupported_time: Duration,
 }
 

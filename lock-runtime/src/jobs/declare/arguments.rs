@@ -117,17 +117,17 @@ impl<T: Lent + ?Sized> Parameter<T> {
     }
 
     fn find<'a>(&self, arguments: &'a Stored) -> Option<&'a str> {
-        let mut names = std::iter::once(&self.name).chain(self.aliases);
+        Some(arguments.0.get(self.name_in(arguments))?.get())
+    }
+
+    /// Returns the name under which `arguments` has this parameter, or else its own.
+    pub(crate) fn name_in<'a>(&self, arguments: &'a Stored) -> &'a str {
+        let mut names = std::iter::once(&self.name).chain(self.aliases).copied();
         // The compiler suggests `_note` for an unused `note`, and that must not strand its jobs.
-        let is_same = |name: &str| name.trim_start_matches('_') == self.name.trim_start_matches('_');
-        let with_other_prefix = || {
-            arguments
-                .0
-                .iter()
-                .find_map(|(name, text)| is_same(name).then_some(text))
-        };
-        let found = names.find_map(|name| arguments.0.get(*name));
-        found.or_else(with_other_prefix).map(|text| text.get())
+        let is_same = |name: &&str| name.trim_start_matches('_') == self.name.trim_start_matches('_');
+        let with_other_prefix = || arguments.0.keys().map(String::as_str).find(is_same);
+        let found = names.find(|name| arguments.0.contains_key(*name));
+        found.or_else(with_other_prefix).unwrap_or(self.name)
     }
 
     fn restore(&self, found: Option<&str>) -> Result<T::Owned, Unreadable> {

@@ -107,6 +107,16 @@ impl Function {
         })
     }
 
+    /// Returns the names of the arguments without a parameter, and of the parameters without an
+    /// argument.
+    pub(crate) fn unmatched_names<'a>(&self, arguments: &'a Stored) -> (Vec<&'a str>, Vec<&'a str>) {
+        let wanted = || self.inputs.iter().filter_map(|input| input.argument_name(arguments));
+        let stored = arguments.0.keys().map(String::as_str);
+        let unknown = stored.filter(|name| wanted().all(|wanted| wanted != *name));
+        let missing = wanted().filter(|name| !arguments.0.contains_key(*name));
+        (unknown.collect(), missing.collect())
+    }
+
     fn states(&self) -> impl Iterator<Item = StateType> {
         self.inputs.iter().filter_map(|input| input.state_type())
     }
@@ -127,6 +137,11 @@ const fn is_same(one: &str, other: &str) -> bool {
 pub trait Input: Sync {
     /// Returns the type of a `#[state]` parameter, and `None` for others.
     fn state_type(&self) -> Option<StateType>;
+
+    /// Returns the name of the argument that this parameter reads, and `None` for a `#[state]`.
+    fn argument_name<'a>(&self, _arguments: &'a Stored) -> Option<&'a str> {
+        None
+    }
 
     /// Checks that the value can be read from the arguments of a job.
     ///
@@ -156,6 +171,10 @@ pub const fn state<T: Any + ?Sized>() -> State<T> {
 impl<T: Lent + ?Sized> Input for Parameter<T> {
     fn state_type(&self) -> Option<StateType> {
         None
+    }
+
+    fn argument_name<'a>(&self, arguments: &'a Stored) -> Option<&'a str> {
+        Some(self.name_in(arguments))
     }
 
     /// Checks that the argument can be read or has a default. Does not compute the default.

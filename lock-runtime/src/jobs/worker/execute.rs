@@ -27,8 +27,8 @@ use crate::sync::Mutex;
 /// worker has died while holding it.
 const SUSPECT_DELAY: Duration = Duration::from_millis(500);
 const NO_MESSAGE: &str = "the job panicked without a message";
-const SUSPECT_ERROR: &str = "this job may have crashed a worker, because its `job_ttl` expired in an earlier run; a \
-    worker runs only one such job at a time";
+pub(super) const SUSPECT_ERROR: &str = "this job may have crashed a worker, because its `job_ttl` expired in an \
+    earlier run; a worker runs only one such job at a time";
 
 pub(super) struct WorkerContext {
     pub(super) manager: LockManager,
@@ -95,6 +95,10 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
         context.report_unsupported(path, job, &reason);
         return JobResult::unsupported(FailureReason::UnknownFunction, &reason);
     };
+    let (unknown, missing) = function.unmatched_names(&payload.arguments);
+    if !unknown.is_empty() && !missing.is_empty() && context.supports(&job.payload) {
+        telemetry::renamed_argument(&context.manager.0.context, job, &unknown, &missing);
+    }
     let job_run = JobRun::new(
         function.path,
         payload.arguments,

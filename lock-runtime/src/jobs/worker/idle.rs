@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::execute::WorkerContext;
+use super::execute::{SUSPECT_ERROR, WorkerContext};
 use crate::backend::BackendResult;
-use crate::backend::jobs::JobState;
+use crate::backend::jobs::{JobRecord, JobState, WORKER_STOPPED};
 use crate::jobs::client::JobClient;
 
 /// How often to look whether other workers have finished their jobs.
@@ -49,8 +49,7 @@ async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<b
                 break;
             }
             for job in page {
-                // A delayed job without an error only takes turns in waiting for its lock.
-                let is_retry = state == JobState::Delayed && job.error.is_some();
+                let is_retry = state == JobState::Delayed && has_failed(&job);
                 if !is_retry && !blocked_keys.contains(&job.group) && context.supports(&job.payload) {
                     return Ok(false);
                 }
@@ -64,4 +63,12 @@ async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<b
     // The lists miss a job that changes its state between two of them. The counts do not.
     let counts = client.request(|store, timeout| store.count(timeout)).await?.counts;
     Ok(counts.delayed + counts.unsupported + counts.running + counts.due <= out_of_reach)
+}
+
+/// Returns false if a delayed job only takes turns, or has only lost its worker.
+fn has_failed(job: &JobRecord) -> bool {
+    match job.error.as_deref() {
+        None | Some(SUSPECT_ERROR) => false,
+        Some(error) => job.attempts_made > 0 || !error.starts_with(WORKER_STOPPED),
+    }
 }

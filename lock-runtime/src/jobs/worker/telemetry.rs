@@ -67,6 +67,21 @@ pub(super) fn other_key(context: &ManagerContext, job: &LeasedJob, computed: &Ke
     }
 }
 
+pub(super) fn renamed_argument(context: &ManagerContext, job: &LeasedJob, unknown: &[&str], missing: &[&str]) {
+    if let Some(suppressed) = context.warnings.admit(Warning::RenamedArgument) {
+        log_job!(
+            warn,
+            context,
+            job,
+            unknown = unknown.join(", "),
+            missing = missing.join(", "),
+            suppressed,
+            "the job has an unknown argument, and runs with the default for a missing one; if the parameter was \
+             renamed, add `#[serde(alias = \"old_name\")]` to it"
+        );
+    }
+}
+
 /// Logs how a run of a job ended, and records the outcome in the run's span, `run`.
 pub(super) fn run_settled(
     run: &Span,

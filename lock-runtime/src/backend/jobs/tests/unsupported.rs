@@ -162,3 +162,18 @@ pub(in crate::backend) async fn unsupported_jobs_count_toward_limit(fixture: Sto
     let full = NewJob { limit: 2, ..call("c") };
     assert_eq!(fixture.store(&full).await, EnqueueReply::Full(2));
 }
+
+pub(in crate::backend) async fn absent_worker_is_remembered_as_long_as_job_may_wait(fixture: StoreFixture) {
+    fixture.unsupported("a").await;
+    let impatient = || LeaseJobsRequest {
+        max_unsupported_time: SHORT,
+        ..request(0, LONG)
+    };
+    let last_checked = position(&fixture.lease(&impatient()).await.unsupported);
+    fixture.after(SHORT).await;
+    let other = LeaseJobsRequest {
+        last_checked,
+        ..impatient()
+    };
+    assert_eq!(fixture.lease(&other).await.dead.len(), 1);
+}

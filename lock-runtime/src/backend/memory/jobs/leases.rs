@@ -8,18 +8,13 @@ use uuid::Uuid;
 use super::table::{JobPhase, JobTable};
 use crate::backend::jobs::{
     DeadJob, FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS,
-    SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, retry_delay,
+    SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, WORKER_STOPPED, retry_delay,
 };
 use crate::duration::millis;
 
-/// A worker that sends no request for this long is presumed dead, so `check_unsupported` stops
-/// waiting for it.
-const WORKER_MEMORY_MS: u64 = 60_000;
 /// The `cause` that is recorded when a job becomes a dead letter because its job leases kept
 /// expiring.
 const EXHAUSTED: &str = "exhausted";
-const WORKER_STOPPED: &str =
-    "the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl`";
 
 impl JobTable {
     pub(super) fn lease(&mut self, request: &LeaseJobsRequest, now: u64) -> LeasedJobs {
@@ -53,23 +48,24 @@ impl JobTable {
     fn next_death(&self, request: &LeaseJobsRequest, now: u64) -> Option<u64> {
         let expires = self.unsupported.keys().next()?.div_ceil(1_000) + millis(request.max_unsupported_time);
         // An expired job is still here only because some worker has not checked it.
-        Some(if expires > now { expires } else { now + WORKER_MEMORY_MS })
+        let forgotten = self.workers.values().map(|(_, until)| *until).min();
+        if expires > now { Some(expires) } else { forgotten }
     }
 
     /// Adds to the reply the unsupported jobs that this worker has not seen yet, so that it can
     /// check whether it is able to run them.
     ///
-    /// A job that stays unsupported for too long becomes a dead letter, but only after every live
-    /// worker has checked it. Otherwise a job could die just because the only worker that can run
-    /// it was busy.
+    /// A job that stays unsupported for too long becomes a dead letter, but only after every worker
+    /// that was seen in that time has checked it. Otherwise a job could die just because the only
+    /// worker that can run it was busy, or restarting.
     fn check_unsupported(&mut self, request: &LeaseJobsRequest, reply: &mut LeasedJobs, now: u64) {
         if self.unsupported.is_empty() {
             self.workers.clear();
             return;
         }
-        self.workers.insert(request.worker_id, (request.last_checked, now));
-        self.workers
-            .retain(|_, (_, last_request)| now.saturating_sub(*last_request) < WORKER_MEMORY_MS);
+        self.workers.retain(|_, (_, until)| *until > now);
+        let until = now + millis(request.max_unsupported_time);
+        self.workers.insert(request.worker_id, (request.last_checked, until));
         let died_until = now
             .saturating_sub(millis(request.max_unsupported_time))
             .saturating_mul(1_000);

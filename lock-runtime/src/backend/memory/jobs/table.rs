@@ -39,8 +39,8 @@ pub(super) struct JobTable {
     /// The last position given to an unsupported job. Positions must increase even if the clock is
     /// set back, or workers would skip jobs.
     pub(super) last_position: u64,
-    /// For each worker: the position of the last unsupported job that it has checked, and the time
-    /// of its last request.
+    /// For each worker: the position of the last unsupported job that it has checked, and when it
+    /// is forgotten.
     pub(super) workers: HashMap<Uuid, (u64, u64)>,
     /// The dead jobs by time of death. The second number keeps the order within a millisecond.
     pub(super) dead: BTreeMap<(u64, u64), Uuid>,
@@ -51,8 +51,8 @@ pub(super) struct JobTable {
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
-    /// How many milliseconds a paused test clock is taken to be ahead of the system's clock.
-    lead: i64,
+    /// For each system time that a job was scheduled for: its time on a paused test clock.
+    paused_times: BTreeMap<u64, u64>,
     /// The current operation's notifications. They are sent after the table is unlocked, so that
     /// wakers do not run under the mutex.
     pub(super) notifications: Notifications,
@@ -168,14 +168,14 @@ impl JobTable {
         if system_ms <= system_now {
             return now;
         }
-        let lead = now.cast_signed() - system_now.cast_signed();
-        // A lead that shrinks would let this job overtake an earlier one for the same time.
-        self.lead = if self.scheduled.is_empty() {
-            lead
-        } else {
-            lead.max(self.lead)
-        };
-        system_ms.saturating_add_signed(self.lead)
+        if self.scheduled.is_empty() {
+            self.paused_times.clear();
+        }
+        // Real time has passed since the earlier jobs, which must not let this one overtake them.
+        let previous = self.paused_times.range(..=system_ms).next_back();
+        let due = (now + (system_ms - system_now)).max(previous.map_or(0, |(_, due)| *due));
+        self.paused_times.insert(system_ms, due);
+        due
     }
 
     fn schedule(&mut self, id: Uuid, mut job: StoredJob) {

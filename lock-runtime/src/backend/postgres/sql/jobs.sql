@@ -224,7 +224,7 @@ BEGIN
     -- minimum over all workers, and the loop dead-letters no job beyond it. A busy worker that has
     -- not checked a job yet may still be able to run it.
     PERFORM set_value('worker ' || queue, request->>'worker_id', request->>'last_checked',
-      '1 minute');
+      from_ms((request->'max_unsupported_ms')::bigint));
     checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM expiring_value
       WHERE kind = 'worker ' || queue);
     FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'unsupported'

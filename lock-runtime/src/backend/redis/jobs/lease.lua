@@ -25,8 +25,6 @@ local max_unsupported, error_prefix = tonumber(ARGV[8]), ARGV[9]
 local max_stalls = tonumber(ARGV[10])
 local SUPPORTED = 12
 local TOKENS = SUPPORTED + tonumber(ARGV[11])
--- A worker that sends no request for this many ms is considered dead.
-local WORKER_MEMORY = 60000
 local refusal = begin()
 if refusal then
   return refusal
@@ -120,16 +118,16 @@ do
   lease_job(id)
 end
 
--- A job that stays unsupported for too long becomes a dead letter, but only after every live worker
--- has checked whether it can run the job. Otherwise the job could die just because the one worker
--- that can run it was busy.
+-- A job that stays unsupported for too long becomes a dead letter, but only after every worker that
+-- was seen in that time has checked whether it can run the job. Otherwise the job could die just
+-- because the one worker that can run it was busy, or restarting.
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then
   -- Record that this worker is alive (`remember`), and which jobs it has checked (ZADD). Call
   -- `remember` first: it also removes expired workers from WORKERS, so it could delete the entry
   -- that ZADD has just added.
-  remember('w:' .. worker_id, WORKER_MEMORY)
+  remember('w:' .. worker_id, max_unsupported)
   redis.call('ZADD', WORKERS, last_checked, worker_id)
   local over = (now_exactly - max_unsupported) * 1000
   if tonumber(oldest) <= over then
