@@ -21,15 +21,13 @@ Exit codes are the command's, or 128 + its signal, or:
 /// A renewal has a third of the ttl for its round trip, and the watchdog a tenth to kill the
 /// command.
 const MIN_TTL: Duration = Duration::from_secs(1);
-const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix runs the command"))]
 pub(crate) struct RunArgs {
     /// How long the lock stays held after a crash. It does not limit how long the command runs
-    /// (default: 30s, or `--max-hold` if that is shorter)
-    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
-    ttl: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "30s")]
+    pub(super) ttl: Duration,
     /// Stop the command after this long, as if the lock was lost
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub(super) max_hold: Option<Duration>,
@@ -54,14 +52,6 @@ pub(crate) struct RunArgs {
     /// The program and its arguments. For a pipeline, write sh -c '…'
     #[arg(last = true, required = true)]
     pub(super) command: Vec<OsString>,
-}
-
-#[cfg_attr(not(unix), allow(dead_code, reason = "only Unix runs the command"))]
-impl RunArgs {
-    pub(super) fn ttl(&self) -> Duration {
-        self.ttl
-            .unwrap_or(DEFAULT_TTL.min(self.max_hold.unwrap_or(Duration::MAX)))
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

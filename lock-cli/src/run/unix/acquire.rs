@@ -68,7 +68,7 @@ impl<'a> Acquirer<'a> {
         admin::set_used(guard.lease(), false);
         // After a wait, a lease may begin with about a second, which the watchdog would take for a
         // loss.
-        if guard.lease().remaining() < self.args.ttl() * 9 / 10 {
+        if guard.lease().remaining() < self.args.ttl * 9 / 10 {
             match guard.extend().await {
                 Err(error) if error.is_lost() => return Err(Failure::TooLate),
                 extended => extended?,
@@ -99,10 +99,7 @@ impl<'a> Acquirer<'a> {
 
     fn request(&self, locks: &LockManager) -> LockRequest {
         let args = self.args;
-        let mut request = locks
-            .lock(args.key.as_str())
-            .name("distributed-lock run")
-            .ttl(args.ttl());
+        let mut request = locks.lock(args.key.as_str()).name("distributed-lock run").ttl(args.ttl);
         if let Some(time) = args.hold_at_least {
             request = request.hold_at_least(time);
         }

@@ -50,7 +50,7 @@ impl WatchdogHandle {
         } else {
             env::current_exe()?
         };
-        let ttl = format!("{}ms", args.ttl().as_millis());
+        let ttl = format!("{}ms", args.ttl.as_millis());
         let process = Command::new(program)
             // With another name and group, it escapes most signals that kill or stop the wrapper.
             .arg0("lock-watchdog")
@@ -64,7 +64,7 @@ impl WatchdogHandle {
             process,
             channel,
             tree,
-            margins: Margins::of(args.ttl()),
+            margins: Margins::of(args.ttl),
             max_hold: args.max_hold.unwrap_or(Duration::MAX),
             terminal,
             state: CommandState::NotRunning,

@@ -196,3 +196,11 @@ async fn watchdog_that_dies_during_the_wait_keeps_no_lock() {
     assert_eq!(finish(waiter), Some(69));
     assert!(!server.exists("lock:job"));
 }
+
+#[test]
+fn max_hold_does_not_shorten_the_ttl() {
+    let server = RedisServer::start();
+    let command = holding(&server.url(), "--max-hold 15s");
+    assert!(server.ttl("lock:job").unwrap() > Duration::from_secs(15));
+    assert_eq!(finish(command), Some(0));
+}

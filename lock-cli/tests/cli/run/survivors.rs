@@ -23,7 +23,7 @@ async fn after(event: impl FnOnce(&mut Piped, &Stubborn, &Proxy)) -> Option<i32>
 #[tokio::test(flavor = "multi_thread")]
 async fn max_hold_leaves_none() {
     let server = RedisServer::start();
-    let (command, wrapper) = Stubborn::start(&server.url(), "--max-hold 4s");
+    let (command, wrapper) = Stubborn::start(&server.url(), "--max-hold 4s --ttl 4s");
     assert_eq!(command.survivors(&server.url()).await, 0);
     assert_eq!(finish(wrapper), Some(76));
 }
