@@ -69,8 +69,11 @@ const ON_POSTGRES: &[&str] = &[
 const PAYMENTS: &[&str] = &[
     "examples/accounts",
     "tests/chaos/src/payments.rs",
+    "lock-runtime/Cargo.toml",
     "lock-runtime/src",
     "lock-macros/src",
+    "tests/postgres-server",
+    "tests/src",
 ];
 
 /// The code that decides which statements a load balancer sees, and its test.
@@ -114,6 +117,21 @@ const MYSQL: &[&str] = &[
     "xtask/src/mysql.rs",
 ];
 
+/// The packages that no step builds each time, and all that they use or include.
+const OTHER_PACKAGES: &[&str] = &[
+    "Cargo.*",
+    "lock-*",
+    "examples",
+    "tests/Cargo.toml",
+    "tests/bench",
+    "tests/fuzz",
+    "tests/macros",
+    "tests/postgres-server",
+    "tests/src",
+    "tests/tests/behaviour",
+    ":!*.md",
+];
+
 /// The steps that run alongside the tests. They have their own target directories, and do not
 /// depend on timing.
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
@@ -136,6 +154,7 @@ const STEPS: &[Step] = &[
         test::coverage,
     ),
     ("plain cargo", When::Always, test::plain_cargo),
+    ("other packages", When::Changed(OTHER_PACKAGES), other_packages),
     (
         "faults on PostgreSQL",
         When::Changed(ON_POSTGRES),
@@ -286,6 +305,28 @@ pub(crate) fn lint_package(shell: &Shell, package: &str) -> Result<()> {
     shell.run(clippy.args(["--test=*", "--", "-D", "warnings"]))?;
     let mut doc = shell.cargo(["doc", "--package", package, "--no-deps", "--lib", "--examples"]);
     shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))
+}
+
+/// Checks that the stores' tests and the separate workspaces compile. `accounts` has its own step.
+fn other_packages(shell: &Shell) -> Result<()> {
+    etcd::provide_protoc(shell)?;
+    for (folder, arguments) in [
+        (
+            ".",
+            "check --package=lock-kubernetes --package=lock-mysql --examples --test=*",
+        ),
+        ("lock-etcd", "check --locked --test=*"),
+        ("tests/bench", "check --locked --all-targets"),
+        ("tests/fuzz", "check"),
+    ] {
+        // A check links nothing, so libFuzzer need not be built.
+        shell.run(
+            shell
+                .cargo_in(folder, arguments)
+                .env("CUSTOM_LIBFUZZER_PATH", "/not/built/libfuzzer.a"),
+        )?;
+    }
+    Ok(())
 }
 
 /// Checks combinations of features that the other steps do not build.

@@ -62,6 +62,8 @@ mod syntax;
 mod template;
 #[path = "../../../lock-macros/src/tokens.rs"]
 mod tokens;
+#[path = "../../../lock-macros/src/unused_parameters.rs"]
+mod unused_parameters;
 #[path = "../../../lock-macros/src/used_variables.rs"]
 mod used_variables;
 
