@@ -11,6 +11,7 @@ pub(crate) const LOCK_WAIT_TIMEOUT: u16 = 1205;
 pub(crate) const DEADLOCK: u16 = 1213;
 pub(crate) const LOCK_NOWAIT: u16 = 3572;
 
+const ALLOW_SESSIONS: &str = "allow 16 connections for each process that uses locks";
 const USE_PRIMARY: &str = "connect to the primary, which accepts writes";
 pub(crate) const USE_ROW_FORMAT: &str = "set `binlog_format` to ROW or MIXED";
 pub(crate) const USE_TLS: &str = "enable the feature `tls-ring` or `tls-aws-lc-rs` of lock-mysql";
@@ -49,7 +50,7 @@ pub(crate) fn explain(error: Error) -> StoreError {
         (Some(1290 | 1792 | 1836), _) => transient(USE_PRIMARY),
         // The overflow that `CLOCK` provokes.
         (Some(1690), _) => read_only(),
-        (Some(1040 | 1203 | 1226), _) => transient("allow 16 connections for each process that uses locks"),
+        (Some(1040 | 1203 | 1226), _) => transient(ALLOW_SESSIONS),
         (Some(LOCK_WAIT_TIMEOUT), _) => transient("end the transaction or backup that blocks the lock tables"),
         (Some(3159), _) | (_, Error::Tls(_) | Error::Configuration(_)) => permanent(&format!(
             "{USE_TLS}, and check the server's TLS settings and `ssl-mode` in the URL"
@@ -59,6 +60,11 @@ pub(crate) fn explain(error: Error) -> StoreError {
         }
         _ => transient("check the server's health, the network, and the host and port in the URL"),
     }
+}
+
+/// Returns true if the server or the user has too many sessions.
+pub(crate) fn is_session_limit(error: &StoreError) -> bool {
+    error.to_string().ends_with(ALLOW_SESSIONS)
 }
 
 pub(crate) fn no_reply() -> StoreError {

@@ -11,6 +11,9 @@
 //! A silent connection is dropped. But a session whose commit has stalled outlives its connection,
 //! so it still counts, until a new login finds that the server no longer has it.
 //!
+//! The server's limit on sessions is shared with other replicas. So a pool that meets it gives one
+//! back, and does not grow for a while.
+//!
 //! A statement that may have run is never sent again. The manager retries it, and then knows that
 //! the first attempt may have taken effect.
 
@@ -27,7 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::connection::Connection;
-use crate::error::{DEADLOCK, LOCK_NOWAIT, LOCK_WAIT_TIMEOUT, explain, no_reply, number};
+use crate::error::{DEADLOCK, LOCK_NOWAIT, LOCK_WAIT_TIMEOUT, explain, is_session_limit, no_reply, number};
 use crate::sql::LOCKS;
 
 /// The sixteenth session is for the login that looks for stalled ones.
@@ -45,6 +48,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause after a login has failed.
 const LOGIN_DELAY: Duration = Duration::from_millis(100);
+/// How long the pool stays below the server's limit before it tries to grow again.
+const CEILING_PERIOD: Duration = Duration::from_secs(10);
 /// Firewalls and load balancers silently drop connections that are idle, often after a minute.
 const MAX_IDLE: Duration = Duration::from_secs(50);
 
@@ -59,6 +64,8 @@ pub(crate) struct Pool {
     idle: Mutex<Vec<(Session, Instant)>>,
     /// The ids of the sessions that were running a statement when their connections were dropped.
     abandoned: Mutex<Vec<(u64, OwnedSemaphorePermit)>>,
+    /// How many sessions the pool may keep, and until when.
+    ceiling: Mutex<Option<(usize, Instant)>>,
 }
 
 /// Each class has its own share of the connections, so that no burst of calls delays a renewal. If
@@ -128,6 +135,7 @@ impl Pool {
             spare: permits(1),
             idle: Mutex::default(),
             abandoned: Mutex::default(),
+            ceiling: Mutex::default(),
         })
     }
 
@@ -181,6 +189,11 @@ impl Pool {
         for (session, _) in idle.extract_if(.., |(_, used)| used.elapsed() > MAX_IDLE) {
             tokio::spawn(session.connection.close());
         }
+        let (open, ceiling) = (idle.len() + self.in_use(), self.ceiling());
+        let surplus = open.saturating_sub(ceiling).min(idle.len());
+        for (session, _) in idle.drain(..surplus) {
+            tokio::spawn(session.connection.close());
+        }
         for class in [
             Class::Renewal,
             Class::BlockedRenewal,
@@ -193,7 +206,9 @@ impl Pool {
                 && let Ok(share) = Arc::clone(&queue.share).try_acquire_owned()
             {
                 let Some((session, _)) = idle.pop() else {
-                    self.start_login(queue);
+                    if open < ceiling {
+                        self.start_login(queue);
+                    }
                     break;
                 };
                 // The server can write the commits of different connections to its disk together.
@@ -212,16 +227,18 @@ impl Pool {
         share: OwnedSemaphorePermit,
     ) {
         let health = self.queue(class).send(class, &mut session.connection, requests).await;
+        let mut idle = lock(&self.idle);
         if let Health::Usable = health {
-            lock(&self.idle).push((session, Instant::now()));
+            idle.push((session, Instant::now()));
         } else {
             // After a restart or a failover, the others are useless too, and each of them would
             // fail another retry.
-            lock(&self.idle).clear();
+            idle.clear();
             let Session { connection, permit } = session;
             lock(&self.abandoned).extend(matches!(health, Health::Unanswered).then_some((connection.id(), permit)));
         }
-        drop(share);
+        // In this order, so that nobody counts the session both as idle and as in use.
+        drop((share, idle));
         self.dispatch();
     }
 
@@ -243,7 +260,7 @@ impl Pool {
             match session.unwrap_or_else(|_| Err(no_reply())) {
                 Ok(session) => lock(&pool.idle).push((session, Instant::now())),
                 Err(error) => {
-                    pool.fail_unless_connected(&error);
+                    pool.login_failed(&error);
                     sleep(LOGIN_DELAY).await;
                 }
             }
@@ -268,10 +285,25 @@ impl Pool {
         Ok(Session { connection, permit })
     }
 
-    /// Fails the waiting requests after a failed login, unless there is a session to wait for.
-    fn fail_unless_connected(&self, error: &StoreError) {
-        let is_in_use = |(queue, share): (&Queue, usize)| queue.share.available_permits() < share;
-        if !lock(&self.idle).is_empty() || self.queues.iter().zip(SHARES).any(is_in_use) {
+    fn in_use(&self) -> usize {
+        let free: usize = self.queues.iter().map(|queue| queue.share.available_permits()).sum();
+        SHARES.iter().sum::<usize>() - free
+    }
+
+    fn ceiling(&self) -> usize {
+        let ceiling = lock(&self.ceiling).filter(|(_, until)| Instant::now() < *until);
+        ceiling.map_or(usize::MAX, |(sessions, _)| sessions)
+    }
+
+    /// Fails the waiting requests, unless there is a session to wait for.
+    fn login_failed(&self, error: &StoreError) {
+        let open = lock(&self.idle).len() + self.in_use();
+        if open > 0 {
+            if is_session_limit(error) {
+                // Keep a second session, so that one slow statement delays no renewal.
+                let kept = if open > 2 { open - 1 } else { open };
+                *lock(&self.ceiling) = Some((kept, Instant::now() + CEILING_PERIOD));
+            }
             return;
         }
         let copy = if error.is_permanent() {

@@ -95,6 +95,30 @@ async fn renewals_go_first_under_a_connection_limit() {
 }
 
 #[tokio::test]
+async fn busy_replica_leaves_a_session_for_a_quiet_one() {
+    let server = MySqlServer::start();
+    let limit = "CREATE USER shop WITH MAX_USER_CONNECTIONS 6; GRANT ALL ON test.* TO shop";
+    sql(&server, limit).await;
+    let [to_quiet, to_busy] = [(); 2].map(|()| Proxy::with_rtt(server.port(), Duration::from_millis(10)));
+    let as_shop = |proxy: &Proxy| url(proxy.port()).replace("tester", "shop");
+    let (quiet, busy) = (manager(&as_shop(&to_quiet)).await, connect(&as_shop(&to_busy)).await);
+    let guard = quiet.lock("held").ttl(Duration::from_secs(9)).acquire().await.unwrap();
+    let load = join_all((0..500).map(async |_| {
+        loop {
+            drop(busy.now().await);
+        }
+    }));
+    poll_until(load, async {
+        until_renewed(guard.lease()).await;
+        for fault in [Proxy::cut, Proxy::hold_back] {
+            fault(&to_quiet);
+            until_renewed(guard.lease()).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn overlapping_logins_report_their_error() {
     let server = MySqlServer::start();
     let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(150));
