@@ -82,6 +82,18 @@ async fn far_server_decides_while_another_is_dead() {
 }
 
 #[tokio::test]
+async fn new_far_server_is_admitted_while_another_hangs() {
+    let group = RedlockGroup::behind_proxies(3);
+    let locks = LockManager::builder()
+        .url(group.url())
+        .default_ttl(Duration::from_secs(3));
+    group.members[0].pause();
+    group.proxy(2).set_rtt(Duration::from_millis(250));
+    let locks = locks.connect_lazy().unwrap();
+    locks.lock("job").wait(TIMEOUT * 2).run(async {}).await.unwrap();
+}
+
+#[tokio::test]
 async fn listing_waits_for_far_server_that_decides() {
     let group = RedlockGroup::behind_proxies(3);
     let locks = warm_manager(&group).await;

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{try_join, try_join_all};
 use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd, pipe};
 use tokio::time::{Instant, timeout};
 
@@ -38,7 +38,9 @@ use crate::sync::Mutex;
 /// How far a proposed fencing token may be ahead of a server's time, in microseconds. Must match
 /// the limit in `acquire_vote.lua`.
 const FENCE_LEAD: u64 = 10_000;
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long enough to connect to a far server, and short enough that a far server's own check ends in
+/// time while another one hangs.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The longest delay before rechecking a server that may not vote yet.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -158,11 +160,10 @@ struct ServerMemory {
 
 async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> BackendResult<ServerMemory> {
     let connection = endpoint.open().await?;
-    let server = server_run(&connection).await?;
-    read_memory(&connection, names, &server.run_id).await
+    Ok(read_memory(&connection, names).await?.1)
 }
 
-async fn read_memory(connection: &Multiplexer, names: KeyNames<'_>, run_id: &str) -> BackendResult<ServerMemory> {
+async fn read_memory(connection: &Multiplexer, names: KeyNames<'_>) -> BackendResult<(ServerRun, ServerMemory)> {
     type Replies = (Option<String>, Option<u64>, Option<u64>, (u64, u64));
     let mut reads = pipe();
     reads
@@ -170,14 +171,15 @@ async fn read_memory(connection: &Multiplexer, names: KeyNames<'_>, run_id: &str
         .get(names.longest_ttl())
         .get(names.fence_counter())
         .cmd("TIME");
-    let replies = connection.pipeline(&reads).await.map(Value::Array);
-    let (voter, longest, fence, (seconds, micros)): Replies = parse(replies)?;
-    Ok(ServerMemory {
+    let replies = async { parse::<Replies>(connection.pipeline(&reads).await.map(Value::Array)) };
+    let (server, (voter, longest, fence, (seconds, micros))) = try_join(server_run(connection), replies).await?;
+    let memory = ServerMemory {
         time: seconds.saturating_mul(1_000_000).saturating_add(micros),
-        has_valid_marker: voter.as_deref() == Some(run_id),
+        has_valid_marker: voter.as_ref() == Some(&server.run_id),
         longest_ttl: longest.map(Duration::from_millis),
         fence,
-    })
+    };
+    Ok((server, memory))
 }
 
 struct ServerRun {
@@ -210,7 +212,8 @@ struct GuardedServer {
 impl GuardedServer {
     async fn verify(&self, address: &str, connection: &Multiplexer) -> BackendResult<()> {
         self.guard.suspended.lock()[self.index] = None;
-        let server = server_run(connection).await?;
+        let names = self.guard.names();
+        let (server, own) = read_memory(connection, names).await?;
         if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
             return Err(BackendError::permanent(format!(
                 "{address} and {duplicate} are the same server, which would count twice towards a majority; list each \
@@ -220,8 +223,6 @@ impl GuardedServer {
         if self.guard.is_operator {
             return Ok(());
         }
-        let names = self.guard.names();
-        let own = read_memory(connection, names, &server.run_id).await?;
         if own.has_valid_marker {
             return Ok(());
         }
