@@ -17,7 +17,7 @@ pub(super) fn changed_path(written: &Value, read: &Value) -> Option<String> {
         _ if written == read => true,
         (Value::Float(written), Value::Float(read)) => is_rounded(f64::from_bits(*written), f64::from_bits(*read)),
         (Value::String(written), Value::String(read)) => written.strip_prefix('-') == Some(read) && is_zero(read),
-        (Value::ByteSeq(written), Value::ByteSeq(read)) => sorted(written) == sorted(read),
+        (Value::ByteSeq(written), Value::ByteSeq(read)) => sorted(written.iter()) == sorted(read.iter()),
         (Value::Tuple(written), Value::Tuple(read)) => match (&**written, &**read) {
             (Value::Seq(written), Value::Seq(read)) if written.len() == read.len() => {
                 let path = written
@@ -32,10 +32,10 @@ pub(super) fn changed_path(written: &Value, read: &Value) -> Option<String> {
         (Value::Tuple(written), _) => return changed_path(written, read),
         (_, Value::Tuple(read)) => return changed_path(written, read),
         (Value::Seq(written), Value::Seq(read)) => {
-            return unmatched(written, read, changed_path).map(|(_, path)| format!("[…]{path}"));
+            return unmatched(written, read, changed_path, sort_key).map(|(_, path)| format!("[…]{path}"));
         }
         (Value::Map(entries) | Value::Struct(entries), Value::Map(read) | Value::Struct(read)) => {
-            let ((key, _), path) = unmatched(entries, read, changed_entry)?;
+            let ((key, _), path) = unmatched(entries, read, changed_entry, |(key, _)| sort_key(key))?;
             return Some(written.path_to(key) + &path);
         }
         _ => false,
@@ -51,10 +51,11 @@ fn changed_entry(written: &(Value, Value), read: &(Value, Value)) -> Option<Stri
 }
 
 /// Returns an item without a counterpart, and the path in which it differs from the closest one.
-fn unmatched<'a, T: Ord>(
+fn unmatched<'a, T>(
     written: &'a [T],
     read: &'a [T],
     changed: fn(&T, &T) -> Option<String>,
+    sort_key: fn(&T) -> Value,
 ) -> Option<(&'a T, String)> {
     let in_place: Vec<_> = written
         .iter()
@@ -64,7 +65,9 @@ fn unmatched<'a, T: Ord>(
     // After sorting, the first candidate nearly always matches. But rounding can change that order.
     let moved = |items: &'a [T]| {
         let has_moved = |(_, index): &(_, usize)| in_place.get(*index) != Some(&None);
-        sorted(&Vec::from_iter(items.iter().zip(0..).filter(has_moved)))
+        let mut moved = Vec::from_iter(items.iter().zip(0..).filter(has_moved));
+        moved.sort_by_cached_key(|(item, _)| sort_key(item));
+        moved
     };
     let mut candidates = VecDeque::from(moved(read));
     'items: for (item, index) in moved(written) {
@@ -84,8 +87,21 @@ fn unmatched<'a, T: Ord>(
     candidates.front().map(|(added, _)| (*added, String::new()))
 }
 
-fn sorted<T: Ord + Copy>(items: &[T]) -> Vec<T> {
-    let mut items = items.to_vec();
+/// Returns a value that does not depend on the order of the sets and maps inside `value`.
+fn sort_key(value: &Value) -> Value {
+    match value {
+        Value::Tuple(elements) => sort_key(elements),
+        Value::ByteSeq(bytes) => Value::ByteSeq(sorted(bytes.iter().copied())),
+        Value::Seq(elements) => Value::Seq(sorted(elements.iter().map(sort_key))),
+        Value::Map(entries) | Value::Struct(entries) => Value::Map(sorted(
+            entries.iter().map(|(key, value)| (sort_key(key), sort_key(value))),
+        )),
+        _ => value.clone(),
+    }
+}
+
+fn sorted<T: Ord>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut items = Vec::from_iter(items);
     items.sort_unstable();
     items
 }
@@ -98,4 +114,25 @@ fn is_rounded(written: f64, read: f64) -> bool {
 fn is_zero(text: &str) -> bool {
     let mut mantissa = text.chars().take_while(|character| !matches!(character, 'e' | 'E'));
     text.parse() == Ok(0.0) && mantissa.all(|character| matches!(character, '0' | '.'))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn sets_of_sets_are_compared_in_linear_time() {
+        static COMPARISONS: AtomicUsize = AtomicUsize::new(0);
+        let counted = |written: &Value, read: &Value| {
+            COMPARISONS.fetch_add(1, Ordering::Relaxed);
+            changed_path(written, read)
+        };
+        let set = |members: [u128; 2]| Value::Seq(members.map(Value::Unsigned).into());
+        let written: Vec<_> = (0..100).map(|id| set([id, 1_000 - id])).collect();
+        let read: Vec<_> = (0..100).rev().map(|id| set([1_000 - id, id])).collect();
+        assert!(unmatched(&written, &read, counted, sort_key).is_none());
+        assert_eq!(COMPARISONS.load(Ordering::Relaxed), 200);
+    }
 }

@@ -34,7 +34,7 @@ pub(super) fn undecodable(error: serde_path_to_error::Error<serde_json::Error>) 
     let kind = kinds.into_iter().find(|kind| text.starts_with(kind));
     let reason = match (kind, text.rsplit_once(", expected ")) {
         _ if !error.inner().is_data() || text.starts_with("missing field `") => text,
-        (Some(kind @ ("invalid type" | "unknown variant")), Some((_, expected))) => {
+        (Some(kind @ ("invalid type" | "unknown variant" | "unknown field")), Some((_, expected))) => {
             format!("{kind}, expected {expected}")
         }
         _ => kind.unwrap_or("its `Deserialize` has refused it").to_owned(),
@@ -42,14 +42,8 @@ pub(super) fn undecodable(error: serde_path_to_error::Error<serde_json::Error>) 
     Box::new(Undecodable { reason, path })
 }
 
-/// Keeps a serializer's message up to where it may begin to quote.
-pub(super) fn unserializable(error: serde_json::Error) -> EncodingError {
-    let text = error.to_string();
-    let is_prose = |character: char| character.is_alphabetic() || " ,-".contains(character);
-    match text.split_once(|character| !is_prose(character)) {
-        Some((prose, _)) => format!("serialization failed: {prose}…").into(),
-        None => format!("serialization failed: {text}").into(),
-    }
+pub(super) fn unserializable(_: serde_json::Error) -> EncodingError {
+    "its `Serialize` has failed, with a message that may quote the value; serialize it yourself to see that".into()
 }
 
 /// Adds the field to an error from reading `written` back.

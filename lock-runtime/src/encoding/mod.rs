@@ -70,11 +70,15 @@ fn encode_either(
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError> {
-    let decoded = match from_ron(text)? {
-        Some(value) => serde_path_to_error::deserialize(value),
-        None => serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(text)),
-    };
-    decoded.map_err(undecodable)
+    match from_ron(text)? {
+        Some(value) => serde_path_to_error::deserialize(value).map_err(undecodable),
+        None => {
+            let mut json = serde_json::Deserializer::from_str(text);
+            let decoded = serde_path_to_error::deserialize(&mut json).map_err(undecodable)?;
+            json.end()?;
+            Ok(decoded)
+        }
+    }
 }
 
 /// Returns `None` if `text` is plain JSON.

@@ -227,7 +227,7 @@ enum Unstorable {
 impl Serialize for Unstorable {
     fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Fails => Err(serde::ser::Error::custom("it is too large: 4711")),
+            Self::Fails => Err(serde::ser::Error::custom("unknown customer Alice")),
             Self::Panics => panic!("this code panics on purpose"),
         }
     }
@@ -240,7 +240,7 @@ async fn unserializable_success_still_prevents_second_run() {
         assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
         let source = std::error::Error::source(&error).unwrap().to_string();
         assert!(
-            source.contains("it is too large") && !source.contains("4711"),
+            source.contains("`Serialize` has failed") && !source.contains("Alice"),
             "{source}"
         );
 

@@ -136,7 +136,7 @@ async fn error_names_unserializable_argument() {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
         let source = std::error::Error::source(&error).unwrap().to_string();
-        assert!(source.contains("cannot serialize"), "{source}");
+        assert!(source.contains("`Serialize` has failed"), "{source}");
         assert_uncategorized(&error);
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
         assert_eq!(shop.started(), [""; 0]);
