@@ -190,10 +190,7 @@ impl Pool {
             tokio::spawn(session.connection.close());
         }
         let (open, ceiling) = (idle.len() + self.in_use(), self.ceiling());
-        let surplus = open.saturating_sub(ceiling).min(idle.len());
-        for (session, _) in idle.drain(..surplus) {
-            tokio::spawn(session.connection.close());
-        }
+        let mut surplus = open.saturating_sub(ceiling);
         for class in [
             Class::Renewal,
             Class::BlockedRenewal,
@@ -201,12 +198,21 @@ impl Pool {
             Class::Blocked,
             Class::Sweep,
         ] {
+            // A renewal may exceed the ceiling, because all other sessions may be stuck.
+            let is_renewal = matches!(class, Class::Renewal | Class::BlockedRenewal);
+            while !is_renewal
+                && surplus > 0
+                && let Some((session, _)) = idle.pop()
+            {
+                tokio::spawn(session.connection.close());
+                surplus -= 1;
+            }
             let queue = self.queue(class);
             while queue.has_requests()
                 && let Ok(share) = Arc::clone(&queue.share).try_acquire_owned()
             {
                 let Some((session, _)) = idle.pop() else {
-                    if open < ceiling {
+                    if is_renewal || open < ceiling {
                         self.start_login(queue);
                     }
                     break;
@@ -300,8 +306,8 @@ impl Pool {
         let open = lock(&self.idle).len() + self.in_use();
         if open > 0 {
             if is_session_limit(error) {
-                // Keep a second session, so that one slow statement delays no renewal.
-                let kept = if open > 2 { open - 1 } else { open };
+                // Keep a second session, so that one slow statement does not stop all calls.
+                let kept = (open - 1).max(2);
                 *lock(&self.ceiling) = Some((kept, Instant::now() + CEILING_PERIOD));
             }
             return;
