@@ -67,6 +67,8 @@ const ON_POSTGRES: &[&str] = &[
 
 /// The payment service, its clients, and the library code that it uses.
 const PAYMENTS: &[&str] = &[
+    "Cargo.toml",
+    "lock-macros/Cargo.toml",
     "examples/accounts",
     "tests/chaos/src/payments.rs",
     "lock-runtime/Cargo.toml",

@@ -238,7 +238,9 @@ impl Worker {
     /// or in another worker. Use it in a test, or in a process that drains the queue and exits.
     ///
     /// Jobs for later stay in the queue. So do retries that are not due yet, and the jobs behind
-    /// them. A job that fails is no error here: see [`counts`](crate::jobs::Queue::counts).
+    /// them. But it waits for the retry of a job whose worker has died.
+    ///
+    /// A job that fails is no error here: see [`counts`](crate::jobs::Queue::counts).
     ///
     /// ```
     /// use lock_runtime::{LockError, LockManager, distributed_lock};

@@ -338,7 +338,7 @@ macro_rules! conformance {
                 each_unsupported_job_is_reported_once
                 unsupported_job_expires_only_after_all_workers_checked_it
                 unsupported_job_is_cancelled
-                absent_worker_is_remembered_as_long_as_job_may_wait
+                absent_worker_is_forgotten_when_job_may_wait_no_longer
                 unsupported_jobs_count_toward_limit;
             parking: parked_job_is_due_but_not_leased_again
                 late_park_does_not_let_started_job_be_cancelled

@@ -163,7 +163,7 @@ pub(in crate::backend) async fn unsupported_jobs_count_toward_limit(fixture: Sto
     assert_eq!(fixture.store(&full).await, EnqueueReply::Full(2));
 }
 
-pub(in crate::backend) async fn absent_worker_is_remembered_as_long_as_job_may_wait(fixture: StoreFixture) {
+pub(in crate::backend) async fn absent_worker_is_forgotten_when_job_may_wait_no_longer(fixture: StoreFixture) {
     fixture.unsupported("a").await;
     let impatient = || LeaseJobsRequest {
         max_unsupported_time: SHORT,
