@@ -35,6 +35,8 @@ pub struct Plan {
     /// True if a majority of the servers stays healthy. Each free lock must then be granted, kept
     /// and released.
     pub has_majority: bool,
+    /// How many of ten calls have `hold_at_least`.
+    pub min_holds: u32,
     /// The ttls of the leases.
     pub ttls: Vec<Duration>,
     /// How much faster each server's clock runs, in parts per million.
@@ -144,6 +146,7 @@ impl Plan {
             latency: millis(*pick(&mut rng, &[3, 8, 25])),
             round_trips: vec![Duration::ZERO; servers],
             has_majority: false,
+            min_holds: 1,
             ttls: ttls.iter().copied().map(millis).collect(),
             rates: (0..servers).map(|_| rate(&mut rng)).collect(),
             ahead: (0..servers).map(|_| rng.i64(-300_000..300_000)).collect(),

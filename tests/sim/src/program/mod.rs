@@ -262,7 +262,7 @@ fn options(context: &Context, request: LockRequest, rng: &mut Rng) -> LockReques
     if rng.u32(..10) == 0 {
         request = request.max_hold(ttl + millis(rng.u64(..200)));
     }
-    if rng.u32(..10) == 0 {
+    if rng.u32(..10) < context.plan.min_holds {
         request = request.hold_at_least(ttl.mul_f64(rng.f64()).max(millis(1)));
     }
     request

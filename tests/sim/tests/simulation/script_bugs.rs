@@ -34,9 +34,17 @@ fn sharing_from<const SEED: u64>(plan: &Plan) -> bool {
 /// `reaches_bug` are run.
 #[track_caller]
 fn assert_found(reaches_bug: fn(&Plan) -> bool, from: &'static str, to: &'static str, violation: &str) {
-    let plans = (0..SEEDS).map(|seed| Plan::new(seed, Servers::Both.of(seed)));
+    assert_found_in(plans().filter(reaches_bug), from, to, violation);
+}
+
+fn plans() -> impl Iterator<Item = Plan> {
+    (0..SEEDS).map(|seed| Plan::new(seed, Servers::Both.of(seed)))
+}
+
+#[track_caller]
+fn assert_found_in(plans: impl Iterator<Item = Plan>, from: &'static str, to: &'static str, violation: &str) {
     let mut patched = false;
-    for mut plan in plans.filter(reaches_bug) {
+    for mut plan in plans {
         plan.patch = Some(Patch { from, to });
         let outcome = run_plan(&plan, false);
         patched |= outcome.patched;
@@ -62,9 +70,8 @@ fn simulation_catches_release_without_token_check() {
 
 #[test]
 fn simulation_catches_hold_at_least_without_token_check() {
-    assert_found(
-        // The earlier seeds do not find this bug, and take a minute.
-        |plan| plan.seed >= 185 && redlock(plan),
+    assert_found_in(
+        plans().filter(redlock).map(|plan| Plan { min_holds: 10, ..plan }),
         "if not is_held_by(held, value) then",
         "if not held or stay_ms == '0' and held ~= value then",
         "the hold of another claim",
