@@ -133,7 +133,8 @@ async fn unsupported_job_expires_when_idle_worker_returns() {
     let mut request = request(&[]);
     let unsupported = store.lease(&request, TIMEOUT).await.unwrap().unsupported;
     request.last_checked = unsupported[0].position;
-    request.max_unsupported_time = Duration::ZERO;
+    request.max_unsupported_time = Duration::from_millis(5);
+    tokio::time::sleep(request.max_unsupported_time * 2).await;
     // Make the worker's entry expire in 1970.
     let member = format!("w:{}", request.worker_id);
     let _: u8 = server.run(&["ZADD", &queue_key("ended"), "1", &member]);
