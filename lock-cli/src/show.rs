@@ -229,6 +229,9 @@ fn print_holder(held: &Held) -> io::Result<()> {
         print_line(format!("  held since {}", date(since)))?;
     }
     match Status::of(holder) {
+        Status::Held if !holder.function().is_empty() => print_line(
+            "  the holder may be a later call of that process, in another function, if the lock was handed off",
+        )?,
         Status::Held | Status::OpenTie => {}
         Status::Leader => print_line("  the holder is an elected leader and keeps the lock while it is running")?,
         Status::LeaderNotRenewing => {

@@ -163,7 +163,8 @@ async fn unrelated_redis_strings_are_not_treated_as_locks() {
     assert_eq!(run(&url, &["list", "tw"]).output.lines().count(), 2);
     for key in ["one", "two", "three"] {
         let shown = run(&url, &["show", key]);
-        assert_eq!((shown.code, shown.output.lines().count()), (0, 3), "{shown:?}");
+        assert_eq!((shown.code, shown.output.lines().count()), (0, 4), "{shown:?}");
+        assert!(shown.output.contains("may be a later call"), "{shown:?}");
     }
     assert!(
         run(&url, &["show", "lock:shop:two"])

@@ -203,6 +203,26 @@ async fn page_and_queue_name_overdue_job_without_worker() {
     until_in(&browser.client, "problems", "none is running").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn old_lock_with_waiters_is_problem() {
+    let server = RedisServer::start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let _young = locks.lock("young").acquire().await.unwrap();
+    let old = "00000000-0000-4000-8000-000000000001 one\tpack\t1700000000000";
+    for name in ["lock:stuck", "lock:unwanted"] {
+        server.cli(&["SET", name, old, "EX", "600"]);
+    }
+    for key in ["young", "stuck"] {
+        spawn(locks.lock(key).wait(TIMEOUT * 10).acquire());
+        lock_tests::until_waited_for(&locks, key).await;
+    }
+    let (served, browser) = (serve_url(&server.url(), &[]), Browser::start(1000, 800, "light").await);
+    browser.client.goto(&served.url).await.unwrap();
+    until_in(&browser.client, "problems", "stuck").await;
+    let problems = browser.client.find_all(Locator::Css("#problems li")).await.unwrap();
+    assert_eq!(problems.len(), 1);
+}
+
 /// Waits until the entry for the lock `key` contains `what`. Returns the entry's whole text, and
 /// the part that is highlighted in red.
 async fn until_item_shows(page: &Client, key: &str, what: &str) -> (String, String) {
