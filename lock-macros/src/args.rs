@@ -4,7 +4,7 @@ use crate::error::Errors;
 use crate::option_value::{self, Key, OnLost, Permits, Policy, Renew, Time, Value, Wait};
 use crate::suggest::suggest;
 use crate::used_variables;
-use proc_macro2::{TokenStream, TokenTree};
+use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use std::time::Duration;
 use syn::ext::IdentExt;
@@ -109,6 +109,8 @@ pub(crate) struct Args {
     pub(crate) written: Vec<Ident>,
     /// All variables that appear in the options' values, such as `id` in `compensate = refund(id)`.
     pub(crate) variables: Vec<Ident>,
+    /// The attribute's name, if the function has another one above it.
+    pub(crate) lower_span: Option<Span>,
 }
 
 /// The value of an option that was written in the attribute and parsed without error.
@@ -119,6 +121,10 @@ pub(crate) struct Given<T> {
 }
 
 impl Args {
+    pub(crate) fn span(&self) -> Span {
+        self.lower_span.unwrap_or_else(Span::call_site)
+    }
+
     /// Returns true if the option was written, even with a wrong value.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.written.iter().any(|written| written == name)

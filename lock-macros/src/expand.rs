@@ -42,6 +42,7 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 ///     Call::part(&mut __call, "order:", &id);
 ///     let __ttl: Duration = settings.ttl;           // with `ttl = settings.ttl`
 ///     Call::set(&mut __call, CallOptions::ttl, __ttl);
+///     { let mut __call = Call::below(&mut __call, ..); .. }   // for each lower attribute
 ///     let __body = pin!(async move { .. });
 ///     __output = Call::run(&mut __call, __body).await;
 /// }
@@ -61,25 +62,31 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     let options = call_options(&private, plan, item);
     let returns = returns(&private, plan, item);
     let future = body_future(&private, plan, item);
-    let steps = match (&plan.queue, &plan.once) {
-        (Some(queue), _) => queue_expand::steps(&private, queue, item, &options, &returns, &future),
-        (None, Some(once)) => once_steps(&private, once, item, &options, &returns, &future),
-        (None, None) => Steps {
-            begin: quote_spanned!(mixed_site()=> let mut __call = #private::Call::new(#options);),
-            run: quote_spanned! {mixed_site()=>
-                let __body = ::core::pin::pin!(#future);
-                __output = #private::Call::run(&mut __call, __body).await;
-            },
-            after_release: None,
-            output: quote_spanned!(mixed_site()=> #private::Call::output(&mut __call, __output, #returns)),
-        },
+    let has_once = plan.stack().any(|plan| plan.once.is_some());
+    let Steps { begin, run, output } = match &plan.queue {
+        Some(queue) => queue_expand::steps(&private, queue, item, &options, &returns, &future),
+        None => {
+            // `returns` comes before the codec, because its error for a wrong type hides the
+            // codec's.
+            let declare_returns = has_once.then(|| quote_spanned!(mixed_site()=> let __returns = #returns;));
+            let returns = if has_once { mixed("__returns") } else { returns };
+            Steps {
+                begin: quote_spanned!(mixed_site()=> let mut __call = #private::Call::new(#options); #declare_returns),
+                run: quote_spanned! {mixed_site()=>
+                    let __body = ::core::pin::pin!(#future);
+                    __output = #private::Call::run(&mut __call, __body).await;
+                },
+                output: quote_spanned!(mixed_site()=> #private::Call::output(&mut __call, __output, #returns)),
+            }
+        }
     };
-    let Steps {
-        begin,
-        run,
-        after_release,
-        output,
-    } = steps;
+    let [declare_codec, cache, use_cached] = once_steps(&private, item).map(|step| has_once.then_some(step));
+    let set_up_lower = plan.lower.iter().map(|plan| {
+        let (options, set_up) = (call_options(&private, plan, item), set_up(&private, plan, item));
+        quote_spanned! {mixed_site()=>
+            { let mut __call = #private::Call::below(&mut __call, #options); #set_up }
+        }
+    });
 
     let destructure = drop_order::destructure_parameters(item);
     let compensation = plan.compensation.as_ref();
@@ -96,75 +103,51 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     let compensate = compensation.map(|compensation| compensate(&private, compensation, item));
     quote_spanned! {mixed_site()=>
         #begin
+        #declare_codec
         #declare_kept
         let __output;
         {
             #destructure
             #keep
             #set_up
+            #(#set_up_lower)*
             #run
+            #cache
         }
         #private::Call::end(&mut __call).await;
-        #after_release
+        #use_cached
         #compensate
         #[allow(clippy::needless_return)]
         return #output;
     }
 }
 
-/// Generates the steps of a function with the `once` option:
-///
-/// ```text
-/// let __codec = result_codec::<Ret, _>();
-/// ..
-///     let __once = Once { ttl, .. };
-///     let __body = pin!(async move { .. });
-///     Call::acquire_once(&mut __call, &__codec, __once).await;
-///     __output = Call::run(&mut __call, __body).await;
-///     Call::cache(&__call, &__codec, &__output);
-/// ..
-/// let __output = Call::cached_or(&mut __call, &__codec, __output);
-/// ```
-fn once_steps(
-    private: &Private<'_>,
-    once: &OncePlan,
-    item: &Item,
-    options: &TokenStream,
-    returns: &TokenStream,
-    future: &TokenStream,
-) -> Steps {
+/// Generates what `once` adds before the call, after the body, and after the release.
+fn once_steps(private: &Private<'_>, item: &Item) -> [TokenStream; 3] {
     let ty = erased_return_type::erased(item);
     let result_codec = quote_spanned!(output_span(item)=> #private::result_codec::<#ty, _>());
+    [
+        quote_spanned!(mixed_site()=> let __codec = #result_codec;),
+        quote_spanned!(mixed_site()=> #private::Call::cache(&__call, &__codec, &__output);),
+        quote_spanned!(mixed_site()=> let __output = #private::Call::cached_or(&mut __call, &__codec, __output);),
+    ]
+}
+
+/// Generates `Call::once(&mut __call, &__codec, Once { ttl, .. });`.
+fn set_once(private: &Private<'_>, once: &OncePlan) -> TokenStream {
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = fingerprint(private, once);
     let formerly = &once.formerly;
-    Steps {
-        // `returns` comes first, because its error for a wrong type then hides that of the codec.
-        begin: quote_spanned! {mixed_site()=>
-            let mut __call = #private::Call::new(#options);
-            let __returns = #returns;
-            let __codec = #result_codec;
-        },
-        // The options come first, because their parameters then move into the body.
-        run: quote_spanned! {mixed_site()=>
-            let __once = #private::Once {
-                ttl: #ttl,
-                inner_item: {
-                    const fn __here() {}
-                    ::core::any::type_name_of_val(&__here)
-                },
-                formerly: &[#(#formerly),*],
-                fingerprint: #fingerprint,
-            };
-            let __body = ::core::pin::pin!(#future);
-            #private::Call::acquire_once(&mut __call, &__codec, __once).await;
-            __output = #private::Call::run(&mut __call, __body).await;
-            #private::Call::cache(&__call, &__codec, &__output);
-        },
-        after_release: Some(quote_spanned! {mixed_site()=>
-            let __output = #private::Call::cached_or(&mut __call, &__codec, __output);
-        }),
-        output: quote_spanned!(mixed_site()=> #private::Call::output(&mut __call, __output, __returns)),
+    quote_spanned! {mixed_site()=>
+        #private::Call::once(&mut __call, &__codec, #private::Once {
+            ttl: #ttl,
+            inner_item: {
+                const fn __here() {}
+                ::core::any::type_name_of_val(&__here)
+            },
+            formerly: &[#(#formerly),*],
+            fingerprint: #fingerprint,
+        });
     }
 }
 
@@ -236,8 +219,8 @@ fn body_future(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
 /// if let Some(__reason) = Call::lost_reason(&__call) {
 ///     let (id,) = __kept;
 ///     let reason = __reason;
-///     let __output: Ret = refund(id, &reason).await;
-///     return __output;
+///     let __compensation = pin!(async move { refund(id, &reason).await });
+///     return Call::compensate(&mut __call, __compensation).await;
 /// }
 /// ```
 fn compensate(private: &Private<'_>, compensation: &Compensation, item: &Item) -> TokenStream {
@@ -265,8 +248,11 @@ fn compensate(private: &Private<'_>, compensation: &Compensation, item: &Item) -
         if let ::core::option::Option::Some(#lost) = #private::Call::lost_reason(&__call) {
             #take
             #bind
-            let __output: #ty = #compensate #run;
-            return __output;
+            let __compensation = ::core::pin::pin!(async move {
+                let __output: #ty = #compensate #run;
+                __output
+            });
+            return #private::Call::compensate(&mut __call, __compensation).await;
         }
     }
 }
@@ -277,7 +263,8 @@ fn set_up(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let keys = set_keys(private, plan, item);
     let durations = set_durations(private, plan);
     let permits = set_permits(private, plan, item);
-    quote!(#manager #keys #durations #permits)
+    let once = plan.once.as_ref().map(|once| set_once(private, once));
+    quote!(#manager #keys #durations #permits #once)
 }
 
 /// Generates `Call::manager(&mut __call, &(manager));` if the `manager` option is given.
@@ -309,20 +296,22 @@ fn output_span(item: &Item) -> Span {
 fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let span = output_span(item);
+    let may_skip = plan.stack().any(|plan| plan.options.policy == Policy::Skip);
+    let policy = if may_skip { Policy::Skip } else { plan.options.policy };
     if let Some(convert) = &plan.error {
         let convert_span = located(convert);
         let at_convert = private.at(convert_span);
         let error = mixed("__error");
         let to_output =
             quote_spanned!(convert_span=> |#error| #at_convert::failed(#at_convert::convert(#error, #convert)));
-        let returns = match plan.options.policy {
+        let returns = match policy {
             Policy::Fail | Policy::Retry => quote_spanned!(span=> #private::returns_by::<#ty, _, _>),
             Policy::Skip => quote_spanned!(span=> #private::returns_or_skips_by::<#ty, _, _>),
             Policy::Queue => quote_spanned!(span=> #private::queue::returns_or_queues_by::<#ty, _, _>),
         };
         return quote_spanned!(mixed_site()=> #returns(#to_output));
     }
-    match plan.options.policy {
+    match policy {
         Policy::Fail | Policy::Retry => quote_spanned!(span=> #private::returns::<#ty>()),
         Policy::Skip => quote_spanned!(span=> #private::returns_or_skips::<#ty>()),
         Policy::Queue => quote_spanned!(span=> #private::queue::returns_or_queues::<#ty>()),
@@ -460,7 +449,7 @@ fn is_constant(expr: &Expr, item: &Item) -> bool {
 /// Call::set(&mut __call, CallOptions::ttl, __ttl);
 /// ```
 ///
-/// For the `once` option, only the `let` is generated: `once_steps` uses its variable.
+/// For the `once` option, only the `let` is generated: `set_once` uses its variable.
 fn set_durations(private: &Private<'_>, plan: &Plan) -> TokenStream {
     let options = &plan.options;
     let wait = match &options.wait {

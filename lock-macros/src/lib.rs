@@ -26,6 +26,7 @@ mod erased_return_type;
 mod error;
 mod expand;
 mod item;
+mod key_macro;
 mod macro_panic;
 mod option_value;
 mod param_attributes;
@@ -35,6 +36,7 @@ mod placeholder_expr;
 mod plan;
 mod queue_check;
 mod queue_expand;
+mod stack;
 mod suggest;
 mod syntax;
 mod template;
@@ -81,12 +83,19 @@ pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenSt
     macro_panic::guarded(item.into(), |item| attribute(args, item)).into()
 }
 
+#[doc(hidden)]
+#[proc_macro]
+pub fn key_from_template(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    key_macro::expand(input.into()).into()
+}
+
 /// Expands the attribute. On errors, returns them together with the original function.
 fn attribute(args: proc_macro2::TokenStream, item: proc_macro2::TokenStream) -> proc_macro2::TokenStream {
     let mut errors = Errors::new();
     let args = args::parse(args, &mut errors);
+    let (lower, item) = stack::take_lower(item, &mut errors);
     let function = item::parse(item.clone(), &mut errors);
-    let plan = check::check(args, function.as_ref(), &mut errors);
+    let plan = stack::check(args, lower, function.as_ref(), &mut errors);
     match (errors.finish(), plan, function) {
         (Ok(()), Some(plan), Some(function)) => expand::expand(&plan, &function),
         // `check` returned neither a plan nor an error, which is a bug. Fail the build instead of

@@ -4,11 +4,24 @@ use crate::error::Errors;
 use crate::item::Item;
 use crate::plan::KeyPart;
 use crate::suggest::suggest;
-use crate::syntax::plain;
+use crate::syntax::{ends_with_key_macro, plain};
 use crate::template::{self, Access, Part, Placeholder};
 use proc_macro2::{Ident, Literal, Span, TokenStream, TokenTree};
 use quote::{quote, quote_spanned};
 use syn::LitStr;
+
+/// Parses a template, and reports its problems at the literal.
+pub(crate) fn parse_literal(literal: &LitStr, errors: &mut Errors) -> Option<Vec<Part>> {
+    if !literal.suffix().is_empty() {
+        errors.over(
+            literal,
+            "a key cannot have a suffix after its closing quote: remove the suffix",
+        );
+        return None;
+    }
+    let report = |problems: Vec<_>| problems.into_iter().for_each(|problem| errors.over(literal, problem));
+    template::parse(&literal.value()).map_err(report).ok()
+}
 
 /// Converts each placeholder to an expression such as `parameter.field`, with the span of the
 /// template literal. If a placeholder names no parameter, adds an error and returns `None`.
@@ -32,6 +45,11 @@ pub(crate) fn resolve(parts: Vec<Part>, literal: &LitStr, item: &Item, errors: &
 
 fn value(placeholder: &Placeholder, span: Span, item: &Item) -> Result<TokenStream, String> {
     let root = parameter(&placeholder.root, span, item).ok_or_else(|| unknown(placeholder, item))?;
+    Ok(access(&root, placeholder, span))
+}
+
+/// Applies the placeholder's fields and methods to `root`.
+pub(crate) fn access(root: &Ident, placeholder: &Placeholder, span: Span) -> TokenStream {
     let accesses = placeholder.accesses.iter().map(|access| match access {
         Access::Field(name) => {
             let name = identifier(name, span);
@@ -47,7 +65,7 @@ fn value(placeholder: &Placeholder, span: Span, item: &Item) -> Result<TokenStre
             quote_spanned!(span=> .#name())
         }
     });
-    Ok(quote!(#root #(#accesses)*))
+    quote!(#root #(#accesses)*)
 }
 
 /// Returns the parameter `name`, with a span that points errors at the template literal.
@@ -68,9 +86,12 @@ fn parameter(name: &str, literal: Span, item: &Item) -> Option<Ident> {
 /// Rejects placeholders such as `<id>` in the literals of a `key` or `keys` expression. Nothing
 /// expands them there, so all values of `id` would share one lock.
 pub(crate) fn reject_templates(tokens: TokenStream, item: &Item, errors: &mut Errors) {
-    for tree in tokens {
+    let trees: Vec<TokenTree> = tokens.into_iter().collect();
+    for (position, tree) in trees.iter().enumerate() {
         if let TokenTree::Group(group) = tree {
-            reject_templates(group.stream(), item, errors);
+            if !ends_with_key_macro(&trees[..position]) {
+                reject_templates(group.stream(), item, errors);
+            }
         } else if let TokenTree::Literal(literal) = tree
             && let Some(text) = parameter_placeholder(&literal.to_string(), item)
         {
@@ -79,7 +100,7 @@ pub(crate) fn reject_templates(tokens: TokenStream, item: &Item, errors: &mut Er
                 format!(
                     "`<{text}>` is not expanded in an expression, so all values of `{text}` would share one lock: \
                      write the template as a plain string, as in `key = \"name:<{text}>\"` or `key = \
-                     [\"name:<{text}>\", \"other\"]`, or pass `{text}` to `Key::from_segments`"
+                     [\"name:<{text}>\", \"other\"]`, or write `key!(\"name:<{text}>\")`"
                 ),
             );
         }
@@ -134,7 +155,7 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
 
 /// Finds each `{name}` that looks like a placeholder. Returns the text as written and the
 /// placeholder that the user probably meant.
-fn braces(text: &str) -> Vec<(String, Placeholder)> {
+pub(crate) fn braces(text: &str) -> Vec<(String, Placeholder)> {
     let mut found = Vec::new();
     for (start, _) in text.match_indices('{') {
         let Some((inside, _)) = text[start + 1..].split_once('}') else {
@@ -176,7 +197,7 @@ fn spring_variables(position: usize, text: &str) -> impl Iterator<Item = (String
 }
 
 /// Returns an identifier, as `r#name` if the name is a keyword.
-fn identifier(name: &str, span: Span) -> Ident {
+pub(crate) fn identifier(name: &str, span: Span) -> Ident {
     match syn::parse_str::<Ident>(name) {
         Ok(_) => Ident::new(name, span),
         Err(_) => Ident::new_raw(name, span),

@@ -23,6 +23,15 @@ pub(crate) struct Plan {
     pub(crate) queue: Option<QueuePlan>,
     /// The variables that the options name, also in templates.
     pub(crate) variables: Vec<Ident>,
+    /// The function's other attributes, from the top down.
+    pub(crate) lower: Vec<Plan>,
+}
+
+impl Plan {
+    /// Returns this plan and those below it.
+    pub(crate) fn stack(&self) -> impl Iterator<Item = &Plan> {
+        [self].into_iter().chain(&self.lower)
+    }
 }
 
 pub(crate) struct LockOptions {

@@ -269,7 +269,6 @@ pub(crate) fn steps(
             }
             #retry_if
         },
-        after_release: None,
         output: quote_spanned!(mixed_site()=> #private::queue::JobCall::output(&mut __call, __output, __returns)),
     }
 }

@@ -55,3 +55,8 @@ pub(crate) fn is_inert(attr: &Attribute) -> bool {
         _ => is_lint_level(attr) || INERT.iter().any(|name| path.is_ident(name)),
     }
 }
+
+/// Returns true if the next token is the argument of `key!`.
+pub(crate) fn ends_with_key_macro(trees: &[TokenTree]) -> bool {
+    matches!(trees, [.., TokenTree::Ident(name), TokenTree::Punct(bang)] if name == "key" && bang.as_char() == '!')
+}

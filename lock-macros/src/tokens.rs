@@ -39,13 +39,12 @@ impl ToTokens for Private<'_> {
     }
 }
 
-/// The parts of the function's new body that differ for `once` and for `"queue"`.
+/// The parts of the function's new body that differ for `"queue"`.
 pub(crate) struct Steps {
     /// Declares `__call`.
     pub(crate) begin: TokenStream,
     /// Runs the body, and assigns `__output`.
     pub(crate) run: TokenStream,
-    pub(crate) after_release: Option<TokenStream>,
     /// The expression that the function returns.
     pub(crate) output: TokenStream,
 }

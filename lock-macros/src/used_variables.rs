@@ -1,6 +1,8 @@
 //! Finds the variables that an expression uses. The search works on tokens instead of a syntax
 //! tree, because the expression may contain macro calls that are not expanded yet.
 
+use crate::syntax::ends_with_key_macro;
+use crate::template::{self, Part};
 use proc_macro2::{Ident, Literal, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::ext::IdentExt;
@@ -28,6 +30,10 @@ fn collect(tokens: TokenStream, in_macro: bool, variables: &mut Vec<Ident>) {
                     variables.push(ident.clone());
                 }
             }
+            TokenTree::Group(group) if ends_with_key_macro(&trees[..position]) => {
+                variables.extend(in_template(group.stream()).unwrap_or_default());
+                collect(group.stream(), true, variables);
+            }
             TokenTree::Group(group) => {
                 let is_macro_call = is(before(1), '!');
                 collect(group.stream(), in_macro || is_macro_call, variables);
@@ -40,6 +46,22 @@ fn collect(tokens: TokenStream, in_macro: bool, variables: &mut Vec<Ident>) {
 
 fn is(tree: Option<&TokenTree>, character: char) -> bool {
     matches!(tree, Some(TokenTree::Punct(punct)) if punct.as_char() == character)
+}
+
+/// Returns the names in the argument of `key!`: `order` for `"order:<order.id>"`.
+fn in_template(argument: TokenStream) -> Option<Vec<Ident>> {
+    let literal: syn::LitStr = syn::parse2(argument.into_iter().take(1).collect()).ok()?;
+    let root = |part| match part {
+        Part::Placeholder(placeholder) => Some(Ident::new(&placeholder.root, literal.span())),
+        Part::Literal(_) => None,
+    };
+    Some(
+        template::parse(&literal.value())
+            .ok()?
+            .into_iter()
+            .filter_map(root)
+            .collect(),
+    )
 }
 
 /// Returns the names in a format string: `id` for `"{id}"`, and `width` for `"{:>width$}"`.

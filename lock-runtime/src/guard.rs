@@ -41,7 +41,19 @@ pub struct LockGuard {
 impl LockGuard {
     pub(crate) fn new(handle: LeaseHandle) -> Self {
         handle.inner().set_used(true);
+        if handle.is_first() {
+            let lease = handle.inner();
+            lease.context.guards.lock().insert(lease.claim.value.token);
+        }
         Self { handle }
+    }
+
+    /// Call this before the release, because a hand-off keeps the owner token.
+    fn unregister(&self) {
+        if self.handle.is_first() {
+            let lease = self.handle.inner();
+            lease.context.guards.lock().remove(&lease.claim.value.token);
+        }
     }
 
     /// Returns the lease, with its key, fencing token and remaining time. A function with
@@ -124,6 +136,7 @@ impl LockGuard {
     ///
     /// Cancel safe: if the future is dropped, the release continues in the background.
     pub async fn release(mut self) -> Result<(), LockError> {
+        self.unregister();
         let pending = self.handle.release();
         let lease = self.handle.inner();
         let outcome = match pending {
@@ -144,6 +157,7 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
+        self.unregister();
         if !std::thread::panicking() {
             // Release explicitly. If the handle were only dropped, the metrics would count this
             // normal release as a cancelled call.

@@ -109,7 +109,8 @@ impl Key {
     }
 }
 
-/// A fast hash of a lock's name (FNV-1a). A collision must be harmless.
+/// A fast hash of a lock's name (FNV-1a). A collision must be harmless. The records of nested waits
+/// store it, so it must not change.
 pub(crate) fn hash(name: &str) -> u64 {
     let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     name.bytes().fold(0xcbf2_9ce4_8422_2325, add)

@@ -160,6 +160,9 @@ pub mod simulation {
 /// Items used by the attribute's generated code. Not a public API: they may change in any version.
 #[doc(hidden)]
 pub mod __private {
+    #[cfg(feature = "macros")]
+    pub use lock_macros::key_from_template;
+
     pub use crate::call::annotated::Call;
     pub use crate::call::key_list::{KeyList, keys};
     pub use crate::call::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};

@@ -22,14 +22,16 @@ const DEFAULT_WAIT_AFTER_TTL: Duration = Duration::from_secs(5);
 /// The shortest and the longest delay between two attempts, unless the call sets a backoff.
 const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
-/// Whether a call is made from inside a locked body. A shutdown treats the two cases differently.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Where a call is made, in the order in which a shutdown refuses calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Caller {
     /// The call is not nested in a body. It is refused as soon as a shutdown begins.
     Outside,
     /// The call is nested in a running body, which may need this lock to finish. The call is
     /// refused only after the shutdown's grace period.
     InBody,
+    /// The call is part of a compensation, which may begin only when the grace period ends.
+    Compensation,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -368,6 +370,8 @@ pub(crate) struct LeaseOptions {
     /// in the lease's `Claim`, which still names the one that acquired the lock from the server.
     pub(crate) function: &'static str,
     pub(crate) stopped_by: StoppedBy,
+    /// What a call in this lease's body counts as. A shutdown ends the lease when it refuses those.
+    pub(crate) body: Caller,
     pub(crate) ttl: Duration,
     /// `None`: the lease is never renewed.
     pub(crate) renew_every: Option<Duration>,
@@ -482,6 +486,7 @@ impl ResolvedOptions {
                 metrics: LockMetrics::new(options.site.name),
                 function: options.site.function,
                 stopped_by: options.stopped_by,
+                body: Caller::InBody,
                 ttl,
                 renew_every,
                 max_hold: options.max_hold,

@@ -65,7 +65,7 @@ impl LockError {
 
     fn kind(&self) -> Kind {
         match self {
-            Self::Conflict { wanted_permit, .. } if wanted_permit.0 => Kind::NoPermit,
+            Self::Conflict { cause, .. } if cause.0.wanted_permit => Kind::NoPermit,
             Self::Conflict { .. } => Kind::Conflict,
             Self::Unavailable { .. } | Self::ShutDown { .. } => Kind::Unavailable,
             #[cfg(feature = "queue")]

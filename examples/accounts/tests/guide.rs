@@ -2,11 +2,11 @@
 
 use accounts::Error;
 use lock_runtime::jobs::PreparedJob;
-use lock_runtime::postgres::Tie;
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
-use sqlx::{PgConnection, PgPool};
+use sqlx::PgPool;
+use tokio::task::JoinSet;
 
 #[distributed_lock(key = "order:<id>", ttl = "10s", on_conflict = "retry")]
 async fn ship(pool: &PgPool, id: i64) -> Result<(), Error> {
@@ -38,22 +38,31 @@ async fn place_order(pool: &PgPool, id: i64) -> Result<(), Error> {
     Ok(tx.commit().await?)
 }
 
-#[distributed_lock(key = "refund:<customer>:<id>", on_conflict = "retry", once = "24h", fingerprint = receipt)]
-async fn refund(pool: &PgPool, customer: i64, id: &str, receipt: i64) -> Result<i64, Error> {
+#[distributed_lock(key = "payment:<account>:<id>", on_conflict = "retry", once = "24h", fingerprint = cents)]
+#[distributed_lock(key = "account:<account>", on_conflict = "retry", wait = "30s")]
+async fn withdraw(pool: &PgPool, account: i64, id: &str, cents: i64) -> Result<i64, Error> {
     let mut tx = TiedTransaction::begin(pool).await?;
-    let refund = book_refund(&mut tx, receipt).await?;
-    Ok(tx.commit_with(refund).await?)
+    let insert = sqlx::query_scalar("INSERT INTO withdrawals (account, cents) VALUES ($1, $2) RETURNING id");
+    let receipt: i64 = insert.bind(account).bind(cents).fetch_one(&mut *tx).await?;
+    Ok(tx.commit_with(receipt).await?)
 }
 
-#[distributed_lock(key = "receipt:<receipt>", on_conflict = "retry")]
-async fn book_refund(db: &mut PgConnection, receipt: i64) -> Result<i64, Error> {
-    // This tie keeps the lock until the caller's transaction ends.
-    sqlx::query(Tie::SQL)
-        .bind(Tie::current()?.value())
-        .execute(&mut *db)
-        .await?;
-    let insert = sqlx::query_scalar("INSERT INTO refunds (receipt) VALUES ($1) RETURNING id");
-    Ok(insert.bind(receipt).fetch_one(db).await?)
+#[tokio::test]
+async fn payments_that_wait_for_one_account_hold_no_connection() -> Result<(), Error> {
+    let server = PostgresServer::start();
+    server.sql("SET ROLE shop; CREATE TABLE withdrawals (id bigserial, account bigint, cents bigint)");
+    let pool = PgPool::connect(&server.url()).await?;
+    let _guard = LockManager::builder().sqlx_pool(&pool).connect().await?.set_default();
+    let mut payments = JoinSet::new();
+    for id in (0..30).chain(0..30) {
+        let pool = pool.clone();
+        payments.spawn(async move { withdraw(&pool, 1, &id.to_string(), 500).await });
+    }
+    for payment in payments.join_all().await {
+        payment?;
+    }
+    assert_eq!(server.sql("SELECT count(*) FROM withdrawals"), "30");
+    Ok(())
 }
 
 #[tokio::test]
@@ -64,11 +73,6 @@ async fn sqlx_ties_transactions_and_enqueues_jobs() -> Result<(), Error> {
     LockManager::builder().sqlx_pool(&pool).connect().await?.install()?;
     ship(&pool, 7).await?;
     place_order(&pool, 8).await?;
-    server.sql("SET ROLE shop; CREATE TABLE refunds (id bigserial, receipt bigint)");
-    assert_eq!(
-        [refund(&pool, 1, "a", 9).await?, refund(&pool, 1, "a", 9).await?],
-        [1, 1]
-    );
     assert_eq!(server.sql("SELECT id FROM shipments"), "7");
     assert_eq!(
         server.sql("SELECT key FROM distributed_lock.job ORDER BY 1"),

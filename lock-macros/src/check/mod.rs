@@ -10,7 +10,6 @@ use crate::option_value::{Key as KeyOption, OnLost, Permits, Policy, Renew, Time
 use crate::placeholder_expr;
 use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
-use crate::template;
 use crate::used_variables;
 use proc_macro2::{Span, TokenStream};
 use quote::ToTokens;
@@ -29,13 +28,15 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     check_fingerprint_needs_once(&args, errors);
     check_compensate_needs_abort(&args, errors);
     check_exclusive_options(&args, errors);
-    if let Some(item) = item {
+    // The top attribute checks what concerns the whole function.
+    let function = item.filter(|_| args.lower_span.is_none());
+    if let Some(item) = function {
         check_output(item, errors);
-        if let Some(list) = &args.key_list {
-            placeholder_expr::reject_templates(list.at.clone(), item, errors);
-        }
     }
-    let queue = item.and_then(|item| queue_check::check(&args, item, errors));
+    if let Some((item, list)) = item.zip(args.key_list.as_ref()) {
+        placeholder_expr::reject_templates(list.at.clone(), item, errors);
+    }
+    let queue = function.and_then(|item| queue_check::check(&args, item, errors));
     let formerly = match (&args.once, &queue) {
         (Some(_), None) => queue_check::former_paths(&args, errors),
         _ => Vec::new(),
@@ -82,6 +83,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
         }),
         queue,
         variables,
+        lower: Vec::new(),
     })
 }
 
@@ -94,7 +96,7 @@ fn constant(given: Option<&Given<Time>>) -> Option<(&TokenStream, Duration)> {
 fn check_key_is_given(args: &Args, errors: &mut Errors) {
     if !args.has("key") && !args.has("keys") {
         errors.at(
-            Span::call_site(),
+            args.span(),
             "`key` is missing: name the resource to lock, for example `#[distributed_lock(key = \"order:<id>\")]`",
         );
     }
@@ -231,7 +233,7 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 const EXCLUSIVE: [([&str; 2], &str); 11] = [
     (
         ["once", "keys"],
-        "`once` needs a single key, not a list: move `once` to a wrapper function with its own key, as in \
+        "`once` needs a single key, not a list: move `once` to a second attribute above this one, as in \
          `#[distributed_lock(key = \"transfer:<request_id>\", once = \"24h\")]`",
     ),
     (
@@ -244,7 +246,7 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
     ),
     (
         ["once", "key"],
-        "`once` needs a single key, not a list: move `once` to a wrapper function with its own key, as in \
+        "`once` needs a single key, not a list: move `once` to a second attribute above this one, as in \
          `#[distributed_lock(key = \"transfer:<request_id>\", once = \"24h\")]`",
     ),
     (
@@ -278,7 +280,7 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
     (
         ["on_conflict", "permits"],
         "`on_conflict = \"queue\"` cannot be combined with `permits`, because jobs with the same key run one after the other: write \
-         `on_conflict = \"retry\"`, or leave `permits` out",
+         `on_conflict = \"retry\"`, or move `permits` to a second attribute below this one",
     ),
 ];
 
@@ -358,22 +360,7 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
 /// Parses a key template and resolves its placeholders. `used` lists the variables that appear in
 /// the attribute's options.
 fn check_template(literal: &LitStr, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Key> {
-    if !literal.suffix().is_empty() {
-        errors.over(
-            literal,
-            "a key cannot have a suffix after its closing quote: remove the suffix",
-        );
-        return None;
-    }
-    let parts = match template::parse(&literal.value()) {
-        Ok(parts) => parts,
-        Err(problems) => {
-            for problem in problems {
-                errors.over(literal, problem);
-            }
-            return None;
-        }
-    };
+    let parts = placeholder_expr::parse_literal(literal, errors)?;
     let item = item?;
     for mistaken in placeholder_expr::mistaken_placeholders(&parts, item, used) {
         errors.over(literal, mistaken);

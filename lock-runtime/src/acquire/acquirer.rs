@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::circuit_breaker::CircuitBreaker;
+use super::deadlock::DeadlockDetector;
 #[cfg(feature = "once")]
 use super::large_results::LargeResults;
 use super::wait_queues::{WaitQueues, Waiter};
@@ -18,6 +19,7 @@ pub(crate) struct Acquirer {
     pub(crate) active_leases: Arc<ActiveLeases>,
     pub(super) queues: Arc<WaitQueues>,
     pub(super) breaker: Arc<CircuitBreaker>,
+    pub(super) deadlocks: Arc<DeadlockDetector>,
     #[cfg(feature = "once")]
     pub(super) large_results: LargeResults,
 }
@@ -31,6 +33,7 @@ impl Acquirer {
             breaker: CircuitBreaker::new(Arc::clone(&active_leases)),
             active_leases,
             queues,
+            deadlocks: Arc::default(),
             #[cfg(feature = "once")]
             large_results: LargeResults::default(),
         })

@@ -4,11 +4,13 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::acquirer::Acquirer;
 use super::contended_keys::ContendedKeys;
+use super::deadlock::Cycle;
 use super::grant::{Grant, MAX_FENCES, Timing};
 use super::own_releases::OwnReleases;
 use super::polls::{MAX_POLL_INTERVAL, Polls};
@@ -18,17 +20,17 @@ use super::time_limits::{AfterFailure, TimeLimits};
 use super::wait_queues::{CallId, LastReply, QueueName, Queues, Waiter};
 use super::waiter_claim::WaiterClaim;
 use crate::backend::{
-    AcquireRequest, Acquired, BackendError, BackendErrorKind, BackendResult, Claim, Notification, POSITION_TTL,
-    QueueRequest, REPLY_GRACE, Refusal, SubscribeTo, WaitsFor,
+    AcquireRequest, Acquired, BackendError, BackendErrorKind, BackendResult, BoxFuture, Claim, Notification,
+    POSITION_TTL, QueueRequest, REPLY_GRACE, Refusal, SubscribeTo, WaitsFor,
 };
 use crate::background::clock::BootInstant;
 use crate::context::outage_log::FailingAcquire;
 use crate::duration::whole_millis;
-use crate::error::LockError;
+use crate::error::{ConflictCause, LockError};
 use crate::holder::StoredLock;
 use crate::key::Keys;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::release;
+use crate::lease::{reentrancy, release};
 use crate::options::{LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
@@ -62,6 +64,7 @@ pub(super) struct AcquireCall<'a> {
     own_releases: OwnReleases,
     /// Counts the call in the outage log while its requests fail.
     outage: FailingAcquire,
+    long_wait: Option<BoxFuture<'a, Cycle>>,
 }
 
 pub(super) enum Reply {
@@ -119,6 +122,7 @@ impl<'a> AcquireCall<'a> {
             contended: ContendedKeys::default(),
             own_releases: OwnReleases::default(),
             outage: FailingAcquire::default(),
+            long_wait: None,
         };
         call.arrive(started)?;
         Ok(call)
@@ -181,7 +185,7 @@ impl<'a> AcquireCall<'a> {
             if now >= due {
                 return Ok(None);
             }
-            let notification = self.sleep_until(due).await;
+            let notification = self.sleep_until(due).await.map_err(|cycle| self.deadlock(cycle))?;
             let overslept = self.now().since(due);
             if overslept > REPLY_GRACE {
                 self.limits.exclude(overslept);
@@ -236,22 +240,30 @@ impl<'a> AcquireCall<'a> {
     }
 
     /// Sleeps until `due`, until the call's state changes, or until a notification arrives.
-    async fn sleep_until(&mut self, due: BootInstant) -> Option<Notification> {
+    async fn sleep_until(&mut self, due: BootInstant) -> Result<Option<Notification>, Cycle> {
+        if self.long_wait.is_none() {
+            self.long_wait = self.acquirer.watch_wait(self.keys, self.options, self.limits.started);
+        }
         let notified = async {
             match &mut self.position {
                 Some(position) => position.subscription.notified().await,
                 None => pending().await,
             }
         };
-        // Both branches are cancel safe.
+        // All branches are cancel safe.
         let event = async {
             tokio::select! {
                 biased;
-                notification = notified => Some(notification),
-                () = self.changed.notified() => None,
+                notification = notified => Ok(Some(notification)),
+                () = self.changed.notified() => Ok(None),
+                Some(cycle) = OptionFuture::from(self.long_wait.as_mut()) => Err(cycle),
             }
         };
-        self.acquirer.background().timeout_at(due, event).await.ok()?
+        self.acquirer
+            .background()
+            .timeout_at(due, event)
+            .await
+            .unwrap_or(Ok(None))
     }
 
     /// Returns the grant in `notification`, or `None` if the call must send a request.
@@ -634,11 +646,29 @@ impl<'a> AcquireCall<'a> {
     fn conflict(&self, holder: Option<StoredLock>) -> LockError {
         // A call that does not wait reports a wait of zero, not the duration of its request.
         let waited = self.options.wait.holder.map(|_| self.now().since(self.limits.started));
-        let mut error = LockError::held_by(self.keys, waited.unwrap_or_default(), holder);
-        if let LockError::Conflict { wanted_permit, .. } = &mut error {
-            wanted_permit.0 = self.options.wants_permit;
-        }
-        error
+        let cause = ConflictCause {
+            wanted_permit: self.options.wants_permit,
+            held: reentrancy::surrounding()
+                .iter()
+                .rev()
+                .flat_map(|lease| lease.keys())
+                .cloned()
+                .collect(),
+            is_own_guard: holder
+                .as_ref()
+                .is_some_and(|holder| self.acquirer.context().has_guard(holder)),
+            is_deadlock: false,
+        };
+        LockError::held_by(self.keys, waited.unwrap_or_default(), holder, cause)
+    }
+
+    fn deadlock(&self, Cycle { held, wanted }: Cycle) -> LockError {
+        let cause = ConflictCause {
+            held: vec![held],
+            is_deadlock: true,
+            ..ConflictCause::default()
+        };
+        LockError::held_by(&wanted.into(), self.now().since(self.limits.started), None, cause)
     }
 
     fn shut_down(&self) -> LockError {

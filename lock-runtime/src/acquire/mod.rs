@@ -5,10 +5,12 @@ mod acquirer;
 mod call;
 mod circuit_breaker;
 mod contended_keys;
+mod deadlock;
 mod grant;
 mod hand_off;
 #[cfg(feature = "once")]
 mod large_results;
+mod long_wait;
 mod multi_key;
 mod own_releases;
 mod polls;

@@ -52,7 +52,7 @@ pub(crate) use self::error::{
 };
 #[cfg(feature = "once")]
 pub(crate) use self::results::{ResultBackend, StoreResult};
-pub(crate) use self::schedules::{NewRecord, Record, RecordKind, ScheduleBackend, TimedRecords};
+pub(crate) use self::schedules::{NewRecord, Record, RecordKind, ScheduleBackend, TimedRecord, TimedRecords};
 pub(crate) use self::subscription::{Coverage, Notification, SubscribeTo, Subscription};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;

@@ -1,16 +1,29 @@
-//! The trait for backends that store the records of periodic jobs.
+//! The trait for backends that store the records of periodic jobs and of nested waits.
 
 use std::time::Duration;
 
+use futures_util::future::try_join3;
+
 use super::{BackendFuture, Subscription};
 
+/// The server's time, and a record.
+pub(crate) type TimedRecord = (u64, Option<Record>);
 /// The server's time, and the records in the order of [`RecordKind::ALL`].
 pub(crate) type TimedRecords = (u64, [Option<Record>; 3]);
 
-/// Keeps one record of each kind for a periodic job, under the name of the job's lock. Times are
-/// milliseconds since 1970, by the server's clock.
+/// Keeps one record of each kind under the name of a lock. Times are milliseconds since 1970, by
+/// the server's clock.
 pub(crate) trait ScheduleBackend: Send + Sync {
-    fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords>;
+    fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord>;
+
+    /// Reads the records of a periodic job.
+    fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords> {
+        Box::pin(async move {
+            let [definition, success, attempt] = RecordKind::ALL.map(|kind| self.read_one(name, kind, timeout));
+            let ((_, definition), (_, success), (now_ms, attempt)) = try_join3(definition, success, attempt).await?;
+            Ok((now_ms, [definition, success, attempt]))
+        })
+    }
 
     /// Subscribes to the changes of the records. Returns `None` if only a read finds them all.
     fn changes(&self, _name: &str) -> Option<Box<dyn Subscription>> {
@@ -27,18 +40,6 @@ pub(crate) trait ScheduleBackend: Send + Sync {
     fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool>;
 }
 
-/// Reads the records with concurrent requests, each of which also returns the server's time.
-#[cfg(any(feature = "redis", feature = "postgres"))]
-pub(super) async fn read_each<F>(read: impl Fn(RecordKind) -> F) -> super::BackendResult<TimedRecords>
-where
-    F: Future<Output = super::BackendResult<(u64, Option<Record>)>>,
-{
-    let [definition, success, attempt] = RecordKind::ALL.map(read);
-    let ((_, definition), (_, success), (now_ms, attempt)) =
-        futures_util::future::try_join3(definition, success, attempt).await?;
-    Ok((now_ms, [definition, success, attempt]))
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum RecordKind {
     /// The cron expression, or the period in ms. Its number is the start of the latest replica
@@ -48,9 +49,13 @@ pub(crate) enum RecordKind {
     Success,
     /// The last attempt. Its number grows with each write, and its text is an `Attempt`.
     Attempt,
+    /// What the lock's holder waits for: see `acquire/deadlock.rs`. Its number is the holder's
+    /// fencing token.
+    Waits,
 }
 
 impl RecordKind {
+    /// The kinds that a periodic job has.
     pub(crate) const ALL: [Self; 3] = [Self::Definition, Self::Success, Self::Attempt];
 
     pub(crate) const fn name(self) -> &'static str {
@@ -58,6 +63,7 @@ impl RecordKind {
             Self::Definition => "schedule",
             Self::Success => "success",
             Self::Attempt => "attempt",
+            Self::Waits => "waits",
         }
     }
 }

@@ -4,21 +4,27 @@
 //! only move values, and the others return futures that are boxed or polled by hand.
 
 use std::future::{Future, poll_fn};
+#[cfg(feature = "once")]
+use std::ops::ControlFlow;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use crate::backend::BoxFuture;
+use crate::call::compensation::NestedCompensation;
 use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
 use crate::call::return_type::Returns;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
+use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
+use crate::lease::reentrancy::COMPENSATING;
 use crate::lease::run::{self, AnyBody, BodyEnd, LossWatch};
 use crate::manager::{LockManager, PendingAcquire, Precondition};
 #[cfg(feature = "once")]
 use crate::once::record::CachedValue;
-use crate::options::CallOptions;
+use crate::options::{CallOptions, OnConflict, OnLost};
 
 /// One call of an annotated function.
 ///
@@ -26,6 +32,9 @@ use crate::options::CallOptions;
 /// dropped before the lock is released, even if the caller drops the future.
 pub struct Call {
     options: &'static CallOptions,
+    /// The call for the function's next attribute. It is declared before `handle`, so that its lock
+    /// is released first.
+    lower: Option<Box<Call>>,
     /// Set once the lock is granted. Dropping it releases the lock.
     handle: Option<LeaseHandle>,
     phase: CallPhase,
@@ -34,6 +43,10 @@ pub struct Call {
 /// The output of a body, or `None` if the body did not run or has lost its lease. It is boxed to
 /// keep the function's future small during the release.
 pub(crate) type BodyOutput<R> = Option<Box<R>>;
+
+/// Yields the cached result, or the lease for a body whose result is to be cached.
+#[cfg(feature = "once")]
+pub(crate) type PendingOnce<'a> = BoxFuture<'a, Result<ControlFlow<CachedValue, LeaseHandle>, LockError>>;
 
 /// The progress of a call.
 ///
@@ -50,14 +63,16 @@ enum CallPhase {
     /// The option `keys` gave an empty list, so the body runs without a lock.
     NothingToLock,
     Acquiring(PendingAcquire),
+    #[cfg(feature = "once")]
+    AcquiringOnce(PendingOnce<'static>),
     /// The body is running, and the call watches for a loss of the lease.
-    Running(LossWatch),
+    Running(LossWatch, Option<Box<NestedCompensation>>),
     /// The call returns this error instead of running its body.
     Rejected(Box<LockError>),
     /// The call returns this value instead of running its body.
     #[cfg(feature = "once")]
     Cached(Box<CachedValue>),
-    Ended(BodyEnd),
+    Ended(BodyEnd, Option<Box<NestedCompensation>>),
 }
 
 struct RareParts {
@@ -73,12 +88,38 @@ impl Call {
     pub fn new(options: &'static CallOptions) -> Self {
         Self {
             options,
+            lower: None,
             handle: None,
             phase: CallPhase::NotStarted {
                 key: Template::new(),
                 manager: None,
                 rare: None,
             },
+        }
+    }
+
+    /// Adds the function's next attribute, and returns its call.
+    pub fn below(&mut self, options: &'static CallOptions) -> &mut Self {
+        match &mut self.lower {
+            Some(lower) => lower.below(options),
+            none => none.insert(Box::new(Self::new(options))),
+        }
+    }
+
+    /// Returns this call and those below it.
+    fn stack(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |call| call.lower.as_deref())
+    }
+
+    /// Returns the call that decides the outcome: the first that has not seen its part finish.
+    fn deciding(&mut self) -> &mut Self {
+        match self {
+            Self {
+                lower: Some(lower),
+                phase: CallPhase::Ended(BodyEnd::Finished, _),
+                ..
+            } => lower.deciding(),
+            _ => self,
         }
     }
 
@@ -200,26 +241,65 @@ impl Call {
         poll_fn(move |context| {
             let mut output = None;
             let body = poll_fn(|context| body.as_mut().poll(context).map(|it| output = Some(Box::new(it))));
-            let has_finished = ready!(self.poll_body(pin!(body), context));
+            let has_finished = ready!(self.poll_body(None, pin!(body), context));
             Poll::Ready(output.filter(|_| has_finished))
         })
     }
 
-    /// Returns true if the body has finished, and its output stands.
-    fn poll_body(&mut self, body: AnyBody<'_>, context: &mut Context<'_>) -> Poll<bool> {
-        if let CallPhase::NotStarted { .. } | CallPhase::Acquiring(_) = self.phase {
-            match ready!(self.poll_acquire(None, context)) {
-                Ok(()) => self.phase = CallPhase::Running(LossWatch::Checked),
-                Err(error) => self.reject(error),
-            }
+    /// Returns true if the body has finished, and its output stands. `upper` is the lease of the
+    /// attribute above.
+    fn poll_body(&mut self, upper: Option<&Lease>, mut body: AnyBody<'_>, context: &mut Context<'_>) -> Poll<bool> {
+        if let Err(error) = ready!(self.poll_start(upper, context)) {
+            self.reject(error);
         }
-        let lost = ready!(match &mut self.phase {
-            CallPhase::Running(watch) => run::poll(&mut self.handle, self.options.on_lost, watch, body, context),
-            CallPhase::NothingToLock => body.poll(context).map(|()| None),
-            _ => return Poll::Ready(false),
+        let (handle, on_lost) = (&mut self.handle, self.options.on_lost);
+        let Some(lower) = &mut self.lower else {
+            if let Some(upper) = upper.filter(|_| self.phase.has_started()) {
+                upper.stack().for_each(|lease| lease.inner().set_used(true));
+            }
+            let has_finished = ready!(self.phase.poll(handle, on_lost, body, context));
+            if has_finished {
+                self.dismiss_compensation();
+            }
+            return Poll::Ready(has_finished);
+        };
+        let (lease, mut has_output) = (handle.as_ref().map(LeaseHandle::lease).or(upper).cloned(), false);
+        let below = poll_fn(|context| {
+            lower
+                .poll_body(lease.as_ref(), body.as_mut(), context)
+                .map(|it| has_output = it)
         });
-        self.phase = CallPhase::Ended(lost.map_or(BodyEnd::Finished, BodyEnd::Lost));
-        Poll::Ready(lost.is_none())
+        let has_finished = self.phase.poll(handle, on_lost, pin!(below), context);
+        if let Some(handle) = handle {
+            handle.awaits_lower = !lower.stack().all(|call| call.phase.has_started());
+            handle.begin_body();
+        }
+        has_finished.map(|has_finished| has_finished && has_output)
+    }
+
+    /// Acquires the lock, unless the call is past that.
+    fn poll_start(&mut self, upper: Option<&Lease>, context: &mut Context<'_>) -> Poll<Result<(), LockError>> {
+        match &mut self.phase {
+            CallPhase::NotStarted { .. } | CallPhase::Acquiring(_) => ready!(self.poll_acquire(None, context))?,
+            #[cfg(feature = "once")]
+            CallPhase::AcquiringOnce(acquiring) => match ready!(acquiring.as_mut().poll(context))? {
+                ControlFlow::Continue(handle) => self.take_lease(handle)?,
+                ControlFlow::Break(cached) => {
+                    self.phase = CallPhase::Cached(Box::new(cached));
+                    return Poll::Ready(Ok(()));
+                }
+            },
+            _ => return Poll::Ready(Ok(())),
+        }
+        if let Some((handle, upper)) = self.handle.as_mut().zip(upper) {
+            // Even with `on_lost = "continue"`, a body starts only with all of its locks.
+            upper.ensure_held()?;
+            handle.stack_below(upper);
+        }
+        if let CallPhase::Running(watch, _) = &mut self.phase {
+            *watch = LossWatch::Checked;
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// Acquires the lock. Only the first poll uses its `precondition`.
@@ -265,14 +345,16 @@ impl Call {
     /// Lets the body run under this lease, unless it is lost already.
     pub(crate) fn take_lease(&mut self, handle: LeaseHandle) -> Result<(), LockError> {
         let handle = self.handle.insert(handle);
+        handle.awaits_lower = self.lower.is_some();
         if self.options.compensates {
-            handle.delay_shutdown();
+            handle.expect_compensation();
         }
         // The lease may have expired between the grant and this poll.
         if let Some(reason) = handle.inner().loss() {
             return Err(lost(handle, reason));
         }
-        self.phase = CallPhase::Running(LossWatch::New);
+        let nested = || NestedCompensation::new(handle.lease(), self.options.site.function);
+        self.phase = CallPhase::Running(LossWatch::New, self.options.compensates.then(nested).flatten());
         Ok(())
     }
 
@@ -283,7 +365,7 @@ impl Call {
 
     /// Returns the phase, and leaves one in which the body does not run.
     fn take_phase(&mut self) -> CallPhase {
-        std::mem::replace(&mut self.phase, CallPhase::Ended(BodyEnd::Refused))
+        std::mem::replace(&mut self.phase, CallPhase::Ended(BodyEnd::Refused, None))
     }
 
     /// Returns the key, or `None` if it was rejected or the call has started.
@@ -295,25 +377,75 @@ impl Call {
         }
     }
 
-    /// Releases the lock. Call this after the body has been dropped.
-    pub fn end(&mut self) -> impl Future<Output = ()> + use<> {
-        let end = match self.phase {
-            CallPhase::Ended(end) => end,
-            _ => BodyEnd::Refused,
-        };
-        let mut ending = run::end_call(&mut self.handle, end);
-        poll_fn(move |context| match &mut ending {
-            Some(ending) => ending.as_mut().poll(context),
-            None => Poll::Ready(()),
+    /// Tells the lower attributes that a worker makes this call.
+    #[cfg(feature = "queue")]
+    pub(crate) fn mark_as_job(&mut self) {
+        if let Some(lower) = &mut self.lower {
+            if let Some(rare) = lower.rare() {
+                rare.options.stopped_by = crate::options::StoppedBy::Library;
+            }
+            lower.mark_as_job();
+        }
+    }
+
+    #[cfg(feature = "queue")]
+    pub(crate) fn lowest_lease(&self) -> Option<&Lease> {
+        Some(self.stack().filter_map(|call| call.handle.as_ref()).last()?.lease())
+    }
+
+    /// Releases the locks, from the bottom up. Call this after the body has been dropped.
+    pub fn end(&mut self) -> impl Future<Output = ()> {
+        let mut ending = self.release_next(self.lost_reason());
+        poll_fn(move |context| {
+            while let Some(release) = &mut ending {
+                ready!(release.as_mut().poll(context));
+                ending = self.release_next(self.lost_reason());
+            }
+            Poll::Ready(())
         })
     }
 
-    /// Returns the reason if the body was cancelled because the lease was lost.
+    /// Starts the remaining releases, up to the first that the call must wait for.
+    fn release_next(&mut self, lost: Option<LostReason>) -> Option<BoxFuture<'static, ()>> {
+        if let Some(ending) = self.lower.as_mut().and_then(|lower| lower.release_next(lost)) {
+            return Some(ending);
+        }
+        if lost.is_some() && !self.phase.has_started() {
+            // Leave the wait queue now, because nothing polls this acquire any more.
+            self.take_phase();
+        }
+        if self.handle.as_ref()?.is_released() {
+            return None;
+        }
+        let end = match (lost, &self.phase) {
+            (Some(reason), _) => BodyEnd::Lost(reason),
+            (None, CallPhase::Ended(end, _)) => *end,
+            (None, _) => BodyEnd::Refused,
+        };
+        run::end_call(&mut self.handle, end)
+    }
+
+    /// Returns the reason if the body was cancelled because a lease was lost.
     #[must_use]
     pub fn lost_reason(&self) -> Option<LostReason> {
-        match self.phase {
-            CallPhase::Ended(BodyEnd::Lost(reason)) => Some(reason),
+        self.stack().find_map(|call| match call.phase {
+            CallPhase::Ended(BodyEnd::Lost(reason), _) => Some(reason),
             _ => None,
+        })
+    }
+
+    /// Polls the function's `compensate`, whose calls a shutdown still admits.
+    pub fn compensate<F: Future>(&mut self, mut compensation: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        poll_fn(move |context| {
+            let output = ready!(COMPENSATING.sync_scope((), || compensation.as_mut().poll(context)));
+            self.dismiss_compensation();
+            Poll::Ready(output)
+        })
+    }
+
+    fn dismiss_compensation(&mut self) {
+        if let CallPhase::Ended(_, Some(compensation)) = &mut self.phase {
+            compensation.dismiss();
         }
     }
 
@@ -321,19 +453,21 @@ impl Call {
     pub fn output<R>(&mut self, output: BodyOutput<R>, returns: Returns<R>) -> R {
         match (output, returns.skipped) {
             (Some(output), _) => *output,
-            (None, Some(skipped)) if self.has_conflict() => skipped(),
+            (None, Some(skipped)) if self.deciding().is_skipped() => skipped(),
             (None, _) => (returns.refused)(self.take_error()),
         }
     }
 
-    fn has_conflict(&self) -> bool {
-        matches!(&self.phase, CallPhase::Rejected(error) if error.is_conflict())
+    fn is_skipped(&self) -> bool {
+        self.options.on_conflict == OnConflict::Skip
+            && matches!(&self.phase, CallPhase::Rejected(error) if error.is_conflict())
     }
 
     /// Returns why the call has no output, or no [`requested_key`](Self::requested_key).
     pub(crate) fn take_error(&mut self) -> LockError {
-        match (self.take_phase(), &self.handle) {
-            (CallPhase::Ended(BodyEnd::Lost(reason)), Some(handle)) => lost(handle, reason),
+        let call = self.deciding();
+        match (call.take_phase(), &call.handle) {
+            (CallPhase::Ended(BodyEnd::Lost(reason), _), Some(handle)) => lost(handle, reason),
             (other, _) => other.into_error(),
         }
     }
@@ -341,38 +475,59 @@ impl Call {
 
 #[cfg(feature = "once")]
 impl Call {
-    /// Makes the call return `value` without running its body.
-    pub(crate) fn set_cached(&mut self, value: CachedValue) {
-        self.phase = CallPhase::Cached(Box::new(value));
+    pub(crate) fn acquire_with(&mut self, acquiring: PendingOnce<'static>) {
+        self.phase = CallPhase::AcquiringOnce(acquiring);
     }
 
-    /// Takes the cached value, or the one that the body had committed before it lost its lease.
+    /// Takes the cached value, or the one that the body had committed before it lost a lease.
     pub(crate) fn take_cached(&mut self) -> Option<CachedValue> {
-        match self.take_phase() {
+        if self.lost_reason().is_some() {
+            let committed = self.handle_with_once()?.inner().committed_result()?;
+            self.dismiss_compensation();
+            self.take_phase();
+            return Some(committed);
+        }
+        let call = self.deciding();
+        match call.take_phase() {
             CallPhase::Cached(value) => Some(*value),
-            lost @ CallPhase::Ended(BodyEnd::Lost(_)) => {
-                let committed = self
-                    .handle
-                    .as_ref()
-                    .and_then(|handle| handle.inner().committed_result());
-                if committed.is_none() {
-                    self.phase = lost;
-                }
-                committed
-            }
             other => {
-                self.phase = other;
+                call.phase = other;
                 None
             }
         }
     }
 
-    pub(crate) fn handle(&self) -> Option<&LeaseHandle> {
-        self.handle.as_ref()
+    pub(crate) fn handle_with_once(&self) -> Option<&LeaseHandle> {
+        // The `once` of a re-entered lease is the caller's.
+        let own = self.stack().filter(|call| !call.options.reentrant);
+        own.filter_map(|call| call.handle.as_ref())
+            .find(|handle| handle.inner().result.get().is_some())
     }
 }
 
 impl CallPhase {
+    /// Polls `body` if the call may run it. Returns true if it has finished, and its output stands.
+    fn poll(
+        &mut self,
+        handle: &mut Option<LeaseHandle>,
+        on_lost: OnLost,
+        body: AnyBody<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<bool> {
+        let (lost, compensation) = ready!(match self {
+            Self::Running(watch, compensation) =>
+                run::poll(handle, on_lost, watch, body, context).map(|lost| (lost, compensation.take())),
+            Self::NothingToLock => body.poll(context).map(|()| (None, None)),
+            _ => return Poll::Ready(false),
+        });
+        *self = Self::Ended(lost.map_or(BodyEnd::Finished, BodyEnd::Lost), compensation);
+        Poll::Ready(lost.is_none())
+    }
+
+    fn has_started(&self) -> bool {
+        matches!(self, Self::Running(..) | Self::NothingToLock | Self::Ended(..))
+    }
+
     /// Returns the reason why a call in this phase cannot start.
     fn into_error(self) -> LockError {
         match self {

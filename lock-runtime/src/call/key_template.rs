@@ -8,6 +8,26 @@ use crate::error::LockError;
 use crate::key::{Key, encode_into};
 use crate::manager::{LockManager, ManagerInner};
 
+/// Returns the [`Key`] that the same template gives in the attribute, from variables in scope.
+///
+/// Unlike `format!`, it percent-encodes the values. Use it wherever a key must match that of an
+/// annotated function. A malformed template is a compile error; the key's length is checked when it
+/// is used.
+///
+/// ```
+/// use lock_runtime::key;
+///
+/// let path = "in/a.txt";
+/// assert_eq!(key!("file:<path>").as_str(), "file:in%2Fa.txt");
+/// ```
+#[cfg(feature = "macros")]
+#[macro_export]
+macro_rules! key {
+    ($template:expr $(,)?) => {
+        $crate::__private::key_from_template!($template $crate)
+    };
+}
+
 /// Builds a key from a template such as `"order:<id>"`, one part at a time.
 pub struct Template(pub(super) Key);
 
@@ -66,7 +86,7 @@ impl<T: Display + ?Sized> KeyValue for T {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
     label = "`key` takes a template such as \"order:<id>\", or an expression that is a `Key`, `String` or `&str`",
-    note = "write a template, as in `key = \"name:<parameter>\"`, or build the key with `Key::from_segments([…])` or `format!(…)`",
+    note = "write a template, as in `key = \"name:<parameter>\"`, or build the key with `key!(…)`",
     note = "for a `Vec`, slice, array, set or `Option` of keys, write `keys = …` in place of `key = …`"
 )]
 pub trait IntoKey {

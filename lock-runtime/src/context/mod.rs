@@ -24,8 +24,6 @@ use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions
 use crate::sync::Mutex;
 use crate::telemetry::{self, Telemetry};
 
-/// The minimum interval between warnings about cancelled bodies of the same function.
-const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum interval between warnings about the same tied transaction.
 const OPEN_TIE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of tied transactions that get a warning within one `OPEN_TIE_LOG_INTERVAL`.
@@ -61,8 +59,8 @@ pub(crate) struct ManagerContext {
     pub(crate) warnings: Warnings,
     pub(crate) late_renewals: Mutex<LogThrottle>,
     differing_permits: Mutex<LogThrottle>,
-    /// For each function, the earliest time of the next warning that its body was cancelled.
-    cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
+    /// The owner tokens of the leases that were acquired for a `LockGuard`.
+    pub(crate) guards: Mutex<HashSet<Uuid>>,
     /// When the last warning about each open tied transaction was logged. The map key is the owner
     /// token of the transaction's lease.
     logged_ties: Mutex<HashMap<String, BootInstant>>,
@@ -77,6 +75,8 @@ pub(crate) struct ManagerContext {
     /// Counts everything that a shutdown waits for after its grace period: calls, leases,
     /// compensations, requests and retries. Closed when the grace period ends.
     pub(crate) tasks: TaskTracker,
+    /// True once a shutdown has no more time for compensations.
+    pub(crate) is_closed: AtomicBool,
 }
 
 impl ManagerContext {
@@ -101,11 +101,12 @@ impl ManagerContext {
             warnings: Warnings::default(),
             late_renewals: Mutex::default(),
             differing_permits: Mutex::default(),
-            cancelled_bodies: Mutex::default(),
+            guards: Mutex::default(),
             logged_ties: Mutex::default(),
             shutdown_started: CancellationToken::new(),
             has_refused_call: AtomicBool::new(false),
             held_leases: TaskTracker::new(),
+            is_closed: AtomicBool::new(false),
         }
     }
 
@@ -115,6 +116,7 @@ impl ManagerContext {
         match caller {
             Caller::Outside => self.held_leases.is_closed(),
             Caller::InBody => self.tasks.is_closed(),
+            Caller::Compensation => self.is_closed.load(Ordering::SeqCst),
         }
     }
 
@@ -177,16 +179,8 @@ impl ManagerContext {
         }
     }
 
-    /// Returns true if the cancellation of a body should be logged. This happens at most once a
-    /// minute per function, because bodies are often cancelled when a client disconnects.
-    pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
-        let mut next_reports = self.cancelled_bodies.lock();
-        let next = next_reports.entry(function).or_insert(now);
-        let is_due = now >= *next;
-        if is_due {
-            *next = now.plus(CANCELLED_LOG_INTERVAL);
-        }
-        is_due
+    pub(crate) fn has_guard(&self, holder: &StoredLock) -> bool {
+        Uuid::try_parse(token_of(&holder.value)).is_ok_and(|token| self.guards.lock().contains(&token))
     }
 
     fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {

@@ -11,6 +11,7 @@ use crate::sync::Mutex;
 const BURST: u32 = 3;
 /// After a burst, one more warning is allowed per interval.
 const INTERVAL: Duration = Duration::from_secs(20);
+const FUNCTION_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Warning {
@@ -40,16 +41,45 @@ pub(crate) enum Warning {
     RenamedArgument,
 }
 
-/// One token bucket per kind of warning, stored as `(time when full again, suppressed warnings)`.
+/// A warning that is throttled for each function, so that a busy one hides no other.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum FunctionWarning {
+    Cancelled,
+    LongWait,
+    LongBody,
+    NestedCompensation,
+    #[cfg(feature = "queue")]
+    AllSlotsWait,
+}
+
 #[derive(Default)]
-pub(crate) struct Warnings(Mutex<HashMap<Warning, (BootInstant, u64)>>);
+pub(crate) struct Warnings {
+    /// One token bucket per kind, stored as `(time when full again, suppressed warnings)`.
+    buckets: Mutex<HashMap<Warning, (BootInstant, u64)>>,
+    /// The earliest time of each function's next warning.
+    next_for_function: Mutex<HashMap<(FunctionWarning, &'static str), BootInstant>>,
+}
 
 impl Warnings {
+    /// Returns true if the warning may be logged.
+    pub(crate) fn admit_for(&self, kind: FunctionWarning, function: &'static str, now: BootInstant) -> bool {
+        let mut all = self.next_for_function.lock();
+        let next = all.entry((kind, function)).or_insert(now);
+        let is_due = now >= *next;
+        if is_due {
+            *next = match kind {
+                FunctionWarning::NestedCompensation => BootInstant::NEVER,
+                _ => now.plus(FUNCTION_INTERVAL),
+            };
+        }
+        is_due
+    }
+
     /// Returns `None` if the warning must not be logged. Otherwise returns how many of its kind
     /// were suppressed since the last one.
     pub(crate) fn admit(&self, kind: Warning) -> Option<u64> {
         let now = Clock::for_caller().now();
-        let mut buckets = self.0.lock();
+        let mut buckets = self.buckets.lock();
         let (full_at, suppressed) = buckets.entry(kind).or_insert((now, 0));
         if full_at.since(now) > INTERVAL * (BURST - 1) {
             *suppressed += 1;

@@ -14,7 +14,7 @@
 use crate::jobs::*;
 use crate::*;
 
-/// Getting started: keys, conflict policies, guards, nested calls, and when not to use a lock.
+/// Getting started: keys, conflict policies, guards, and when not to use a lock.
 ///
 /// <!--
 #[doc = include_str!("getting_started.md")]
@@ -37,6 +37,13 @@ pub mod protecting_data {}
 /// <!--
 #[doc = include_str!("web_services.md")]
 pub mod web_services {}
+
+#[doc(alias = "deadlock", alias = "reentrant")]
+/// Calling locked functions: nested calls, deadlocks, and several attributes on one function.
+///
+/// <!--
+#[doc = include_str!("nesting.md")]
+pub mod nesting {}
 
 #[doc(alias = "semaphore", alias = "rwlock")]
 /// Lock modes: semaphores, read-write locks, and several keys in one call.

@@ -98,6 +98,7 @@ impl JobCall {
 
     async fn acquire_as_job(&mut self, job: &JobRun) -> Result<(), RunReport> {
         let (key, options, _) = self.inner.take_request()?;
+        self.inner.mark_as_job();
         let handle = job.runner().acquire(key, options).await?;
         Ok(self.inner.take_lease(handle)?)
     }
@@ -175,23 +176,34 @@ impl JobCall {
     ) -> impl Future + use<'a, R> {
         let error = output.as_deref().and_then(R::error);
         let failed_for_good = self.job.as_ref().filter(|_| error.is_some_and(|it| !is_transient(it)));
-        OptionFuture::from(failed_for_good.map(|job| job.runner().record_permanent_error()))
+        let record = |job: &'a JobRun| Some(job.runner().record_permanent_error(self.inner.lowest_lease()?.clone()));
+        OptionFuture::from(failed_for_good.and_then(record))
     }
 
     /// Like [`Call::output`].
     pub fn output<R>(&mut self, output: BodyOutput<R>, returns: QueueReturns<R>) -> R {
-        match (output, self.ticket) {
-            (Some(output), _) => *output,
-            (None, Some(ticket)) => (returns.queued)(ticket),
-            (None, None) => (returns.refused)(self.take_error()),
+        match output {
+            Some(output) => *output,
+            None => self.ticket_or_error().map_or_else(returns.refused, returns.queued),
         }
     }
 
-    fn take_error(&mut self) -> LockError {
-        if let Some((job, reason)) = self.job.as_ref().zip(self.inner.lost_reason()) {
-            job.set_report(RunReport::Lost(reason));
+    /// Returns the outcome of a call whose body has no output.
+    fn ticket_or_error(&mut self) -> Result<Ticket, LockError> {
+        if let Some(ticket) = self.ticket {
+            return Ok(ticket);
         }
-        self.inner.take_error()
+        let (lost, error) = (self.inner.lost_reason(), self.inner.take_error());
+        match (&self.job, lost) {
+            (Some(job), Some(reason)) => job.set_report(RunReport::Lost(reason)),
+            // Of the errors of a lower attribute, only an expired wait uses an attempt.
+            (Some(job), None) if !error.is_conflict() => {
+                job.set_report(RunReport::Refused(error));
+                return Ok(job.runner().ticket());
+            }
+            _ => {}
+        }
+        Err(error)
     }
 }
 

@@ -10,6 +10,7 @@ mod enqueue;
 mod failure_reason;
 mod inspect;
 mod ticket;
+mod waiting_slots;
 mod worker;
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
+use crate::context::warnings::FunctionWarning;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
@@ -17,7 +18,7 @@ use crate::lease::commits::Commits;
 use crate::lease::release::{self, PendingRelease, Until};
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::options::{ResolvedOptions, StoppedBy};
-use crate::shield::scope::ShieldToken;
+use crate::shield::scope::{self, ShieldToken};
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldEnd;
 
@@ -36,6 +37,8 @@ pub(crate) struct LeaseHandle {
     commits_seen: u32,
     /// True if a loss cancels the body that was last polled with this handle, or with its original.
     pub(crate) aborts: bool,
+    /// True while the function's lower attributes acquire their locks, which is no body yet.
+    pub(crate) awaits_lower: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +84,7 @@ impl LeaseHandle {
             shutdown: None,
             commits_seen: 0,
             aborts: true,
+            awaits_lower: false,
         }
     }
 
@@ -114,9 +118,13 @@ impl LeaseHandle {
         matches!(self.kind, HandleKind::First | HandleKind::Running)
     }
 
+    pub(crate) fn is_released(&self) -> bool {
+        self.kind == HandleKind::Released
+    }
+
     /// Marks the body as started. Call this before each poll; repeated calls do nothing.
     pub(crate) fn begin_body(&mut self) {
-        if self.kind == HandleKind::First {
+        if self.kind == HandleKind::First && !self.awaits_lower {
             self.kind = HandleKind::Running;
             self.inner().set_used(true);
             self.shield = self.inner().shield_token();
@@ -129,6 +137,19 @@ impl LeaseHandle {
 
     pub(crate) fn lease(&self) -> &Lease {
         &self.lease
+    }
+
+    /// Links the lease to that of the attribute above it.
+    pub(crate) fn stack_below(&mut self, upper: &Lease) {
+        self.lease = self.lease.below(upper.clone());
+        if self.lease.stack().any(|lease| lease.inner().options.max_hold.is_some()) {
+            self.lease.stack().for_each(|lease| lease.inner().allow_long_body());
+        }
+    }
+
+    /// Returns true if a loss would drop the code that runs now, and nothing would compensate.
+    pub(crate) fn drops_without_compensation(&self) -> bool {
+        self.aborts && self.is_first() && self.shutdown.is_none() && scope::is_innermost(self.shield.as_ref())
     }
 
     pub(crate) fn background(&self) -> &Arc<BackgroundRuntime> {
@@ -151,6 +172,14 @@ impl LeaseHandle {
             Until::Answered
         };
         self.release_after(HoldEnd::Completed, until)
+    }
+
+    /// Makes a shutdown and a shield wait for the call's compensation.
+    pub(crate) fn expect_compensation(&mut self) {
+        self.delay_shutdown();
+        if self.kind == HandleKind::Reentered {
+            self.shield = ShieldToken::current();
+        }
     }
 
     /// Makes a shutdown wait until this handle is dropped.
@@ -231,6 +260,7 @@ impl Clone for LeaseHandle {
             shutdown: None,
             commits_seen: self.inner().commits().map_or(0, Commits::successes),
             aborts: self.aborts,
+            awaits_lower: false,
         }
     }
 }
@@ -245,7 +275,9 @@ impl Drop for LeaseHandle {
         let function = lease.options.function;
         if is_cancelled
             && lease.options.stopped_by == StoppedBy::Caller
-            && lease.context.must_report_cancelled(lease.clock.now(), function)
+            // The top attribute speaks for a stack.
+            && self.lease.stack().count() == 1
+            && lease.context.warnings.admit_for(FunctionWarning::Cancelled, function, lease.clock.now())
         {
             lease.telemetry.cancelled(lease.key(), function);
         }

@@ -16,6 +16,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{FutureExt, select_all};
 use tokio::task::unconstrained;
 
 use crate::error::{LockError, LostReason};
@@ -40,6 +41,30 @@ pub struct Lease(Arc<dyn AnyLease>);
 trait AnyLease: Send + Sync {
     fn inner(&self) -> &LeaseInner;
     fn into_inner(self: Arc<Self>) -> Arc<LeaseInner>;
+
+    fn upper(&self) -> Option<&Lease> {
+        None
+    }
+}
+
+/// The lease of an attribute that has another one above it.
+struct Stacked {
+    own: Arc<LeaseInner>,
+    upper: Lease,
+}
+
+impl AnyLease for Stacked {
+    fn inner(&self) -> &LeaseInner {
+        &self.own
+    }
+
+    fn into_inner(self: Arc<Self>) -> Arc<LeaseInner> {
+        Arc::clone(&self.own)
+    }
+
+    fn upper(&self) -> Option<&Lease> {
+        Some(&self.upper)
+    }
 }
 
 impl AnyLease for LeaseInner {
@@ -63,6 +88,20 @@ impl Lease {
 
     pub(crate) fn clone_inner(&self) -> Arc<LeaseInner> {
         Arc::clone(&self.0).into_inner()
+    }
+
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        std::ptr::eq(self.inner(), other.inner())
+    }
+
+    fn below(&self, upper: Self) -> Self {
+        let own = self.clone_inner();
+        Self(Arc::new(Stacked { own, upper }))
+    }
+
+    /// Returns this lease and those of the attributes above it, from the bottom up.
+    pub(crate) fn stack(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |lease| lease.0.upper())
     }
 
     /// Returns the lock's key, without the namespace. For a lease on several locks, returns the
@@ -126,7 +165,9 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.inner().remaining()
+        self.stack()
+            .map(|lease| lease.inner().remaining())
+            .fold(Duration::MAX, Duration::min)
     }
 
     /// Returns true if the lease is valid now, according to the local clock. It may be lost a
@@ -146,7 +187,8 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.inner().visible_state() == LeaseState::Held
+        self.stack()
+            .all(|lease| lease.inner().visible_state() == LeaseState::Held)
     }
 
     /// Returns an error if the lease is not valid any more. Use it with `?` before a step that
@@ -169,7 +211,7 @@ impl Lease {
     /// [`LockError::Lost`] if the lease was lost or released, or if its leader, schedule or worker
     /// has stopped.
     pub fn ensure_held(&self) -> Result<(), LockError> {
-        self.check()?;
+        self.stack().try_for_each(Self::check)?;
         reentrancy::check_enclosing(self)
     }
 
@@ -216,6 +258,20 @@ impl Lease {
     ///
     /// Cancel safe: if the future is dropped, the renewal continues in the background.
     pub async fn extend(&self) -> Result<(), LockError> {
+        let mut next = Some(self);
+        while let Some(lease) = next {
+            lease.extend_own().await?;
+            next = lease.0.upper();
+        }
+        Ok(())
+    }
+
+    /// Returns a future that sees only what ends after this call.
+    fn next_end(&self) -> impl Future<Output = ()> {
+        select_all(self.stack().map(|lease| Box::pin(lease.inner().wait_ended()))).map(drop)
+    }
+
+    async fn extend_own(&self) -> Result<(), LockError> {
         let now = || self.inner().clock.now();
         let asked = now();
         let mut replies = self.inner().request_renewal(asked);
@@ -237,7 +293,35 @@ impl Lease {
         }
     }
 
-    /// Waits until the lease is lost. Never returns if the lease is released while it is valid.
+    /// Waits until the lease is lost or released. Use it to stop a task that a body or a leader has
+    /// spawned. The release does not wait for that task, so protect its writes with the
+    /// [fencing token](Self::fence).
+    ///
+    /// ```
+    /// # async fn example(lease: lock_runtime::Lease) {
+    /// # async fn poll_feed() {}
+    /// tokio::spawn(async move {
+    ///     tokio::select! {
+    ///         biased;
+    ///         () = lease.ended() => {}
+    ///         () = poll_feed() => {}
+    ///     }
+    /// });
+    /// # }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    pub async fn ended(&self) {
+        let ended = self.next_end();
+        if self.is_held() {
+            ended.await;
+        }
+    }
+
+    /// Waits until the lease is lost. **Never returns if the lease is released while it is valid**,
+    /// so a task that may outlive the holder needs [`ended`](Self::ended).
     ///
     /// This also works if the backend stops replying: the lease then counts as lost when it expires
     /// by the local clock.
@@ -258,10 +342,10 @@ impl Lease {
     /// Cancel safe.
     pub async fn lost(&self) -> LostReason {
         loop {
-            let lost = self.inner().wait_lost();
+            let lost = self.next_end();
             // Create the `lost` future before this check, because the future only sees losses that
             // happen after its creation.
-            if let Some(reason) = self.inner().visible_state().loss() {
+            if let Some(reason) = self.stack().find_map(|lease| lease.inner().visible_state().loss()) {
                 return reason;
             }
             lost.await;

@@ -22,6 +22,8 @@ thread_local! {
 tokio::task_local! {
     /// The manager of the worker whose job runs here. This layer cannot name its type.
     pub(crate) static WORKER: Arc<dyn Any + Send + Sync>;
+    /// Set while a compensation is polled.
+    pub(crate) static COMPENSATING: ();
 }
 
 /// The leases of the bodies that this thread is polling. `handles[i]` and `tasks[i]` describe the
@@ -65,7 +67,8 @@ impl HeldLeases {
 }
 
 /// Returns the lease of the innermost locked body that encloses the caller. That is the body of an
-/// annotated function or of [`run`](crate::LockRequest::run).
+/// annotated function or of [`run`](crate::LockRequest::run). Of several attributes on one
+/// function, it is the lowest one's.
 ///
 /// Returns `None` outside such a body. It also returns `None` in a task that the body has spawned
 /// and in a `compensate` function, because neither runs as part of the body's future.
@@ -85,10 +88,24 @@ pub fn current() -> Option<Lease> {
     HeldLeases::with(|held| held.held_in(task::try_id()).next().map(|handle| handle.lease().clone()))
 }
 
+/// Returns the leases of all bodies that enclose the caller, from the innermost to the outermost.
+pub(crate) fn surrounding() -> Vec<Lease> {
+    surrounding_if(|_| true)
+}
+
+pub(crate) fn surrounding_if(is_wanted: fn(&LeaseHandle) -> bool) -> Vec<Lease> {
+    HeldLeases::with(|held| {
+        let wanted = held.held_in(task::try_id()).filter(|handle| is_wanted(handle));
+        let mut leases: Vec<_> = wanted.map(|handle| handle.lease().clone()).collect();
+        leases.dedup_by(|one, other| one.is(other));
+        leases
+    })
+}
+
 /// Checks the leases of the bodies that enclose the body of `lease`, if that one is running here.
 pub(super) fn check_enclosing(lease: &Lease) -> Result<(), LockError> {
     HeldLeases::with(|held| {
-        let is_further_in = |other: &&LeaseHandle| !std::ptr::eq(other.inner(), lease.inner());
+        let is_further_in = |other: &&LeaseHandle| !other.lease().is(lease);
         let enclosing = held.held_in(task::try_id()).skip_while(is_further_in);
         enclosing
             .filter(|it| it.aborts || it.inner().is_stopped())
@@ -143,7 +160,11 @@ where
     }
 
     let handles = HeldLeases::with(|held| held.held_in(task::try_id()).cloned().collect());
-    let (worker, run) = (WORKER.try_with(Arc::clone).ok(), || run_within(handles, work));
+    let (worker, compensating) = (WORKER.try_with(Arc::clone).ok(), COMPENSATING.try_with(|()| ()).ok());
+    let run = move || match compensating {
+        Some(()) => COMPENSATING.sync_scope((), || run_within(handles, work)),
+        None => run_within(handles, work),
+    };
     task::spawn_blocking(move || match worker {
         Some(worker) => WORKER.sync_scope(worker, run),
         None => run(),
@@ -192,16 +213,20 @@ pub(crate) fn find_held(
     mode: LockMode,
 ) -> (Option<SurroundingLease>, Caller) {
     HeldLeases::with(|held| {
+        let mut caller = COMPENSATING
+            .try_with(|()| Caller::Compensation)
+            .unwrap_or(Caller::Outside);
         if held.handles.is_empty() {
-            return (None, Caller::Outside);
+            return (None, caller);
         }
-        let mut caller = Caller::Outside;
         for handle in held.held_in(task::try_id()) {
             let lease = handle.inner();
             if !Arc::ptr_eq(&lease.context, context) {
                 continue;
             }
-            caller = Caller::InBody;
+            if lease.is_used() || !handle.awaits_lower {
+                caller = caller.max(lease.options.body);
+            }
             let held = &lease.claim;
             if let Some(key) = keys.all().iter().find(|key| held.keys.contain(key.name())) {
                 let is_enough = held.value.mode == LockMode::Exclusive || held.value.mode.is_compatible(mode);

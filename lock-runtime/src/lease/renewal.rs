@@ -96,6 +96,7 @@ async fn run_loop(renewals: Renewals) {
         // timeout of its leases.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
+            lease.report_long_body(now);
             if !lease.begin_renewal(now) {
                 timer.update([&lease]);
                 continue;
@@ -429,7 +430,7 @@ mod tests {
         let (_, manager) = MockBackend::default().manager();
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND).never_renew());
         let began = Instant::now();
-        held.wait_lost().await;
+        held.wait_ended().await;
         assert_eq!((held.loss(), began.elapsed()), (Some(LostReason::Expired), ms(988)));
     }
 
@@ -607,7 +608,7 @@ mod tests {
         // By now the backend has confirmed the lease beyond `max_hold`.
         assert!(held.deadline().since(Clock::Paused.now()) > SECOND * 2);
         *backend.renewal_takes.lock().unwrap() = LONG;
-        held.wait_lost().await;
+        held.wait_ended().await;
         assert_eq!((held.loss(), began.elapsed()), (Some(LostReason::MaxHold), SECOND * 4));
         assert_eq!(
             backend.renewed.lock().unwrap().len(),

@@ -72,7 +72,7 @@ pub(crate) fn poll(
         if let Some(handle) = handle {
             if let LossWatch::Checked = watch {
                 *watch = LossWatch::New;
-            } else if aborts && let Some(reason) = handle.inner().loss() {
+            } else if aborts && let Some(reason) = handle.inner().visible_state().loss() {
                 ready!(watch.poll_commits(handle, context));
                 lost = Some(reason);
                 if !handle.has_new_commit() {
@@ -114,7 +114,7 @@ pub(crate) fn poll(
         handle.mark_commits_seen(delivered);
         watch.register(handle, context);
         // Check again, because a loss that happened before `register` has not woken this task.
-        if !aborts || handle.inner().recorded_loss().is_none() {
+        if !aborts || !handle.inner().looks_lost() {
             return Poll::Pending;
         }
     }
@@ -142,7 +142,7 @@ impl LossWatch {
         }
         if !matches!(self, Self::Waiting(_)) {
             let lease = handle.lease().clone();
-            *self = Self::Waiting(Box::pin(async move { lease.inner().wait_lost().await }));
+            *self = Self::Waiting(Box::pin(async move { lease.inner().wait_ended().await }));
         }
         if let Self::Waiting(lost) = self
             && lost.as_mut().poll(context).is_ready()

@@ -46,7 +46,7 @@ async fn max_hold_is_reported_before_hung_renewal_times_out() {
     *backend.renewal_takes.lock().unwrap() = LONG;
     let began = Instant::now();
     active_leases(&manager).check("k");
-    held.wait_lost().await;
+    held.wait_ended().await;
     assert_eq!(began.elapsed(), ms(700));
 }
 

@@ -28,7 +28,7 @@ impl Holders {
     pub(super) fn new(manager: LockManager, prefix: String) -> Self {
         let pages = async move {
             let context = &manager.0.context;
-            if context.is_closed_to(Caller::InBody) {
+            if context.is_closed_to(Caller::Compensation) {
                 return Err(LockError::ShutDown { key: None });
             }
             // Start the background thread if necessary, because the backend runs its own tasks

@@ -11,6 +11,7 @@ use std::fmt;
 use std::future::{Future, ready};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use crate::backend::{BackendResult, BoxFuture, ForceRelease};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::{ManagerContext, default_owner};
-use crate::error::{LockError, LostReason, Private};
+use crate::error::{LockError, LostReason, Private, Reentry};
 use crate::fence::Fence;
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
@@ -278,7 +279,8 @@ impl LockManager {
     ///    after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
     /// 3. The manager releases all locks, and waits for the tied commits and `compensate` calls of
     ///    the bodies that it has stopped. That takes at most 5 s. If the backend does not reply in
-    ///    that time, a lock stays held until its ttl expires.
+    ///    that time, a lock stays held until its ttl expires. Compensations may call locked
+    ///    functions, whose leases are lost after 4 of those seconds.
     ///
     /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
     /// in the last few seconds, `shutdown` waits 1.5 s for it to arrive, and then deletes its lock.
@@ -355,22 +357,23 @@ impl LockManager {
         }
         keys.try_change(|key| context.add_namespace(key))?;
         context.capabilities.check_key_count(keys)?;
-        let resolved = context.resolve_options(options, keys.first())?;
+        let mut resolved = context.resolve_options(options, keys.first())?;
         let (held, caller) = reentrancy::find_held(context, keys, resolved.mode);
+        (resolved.caller, resolved.lease.body) = (caller, caller.max(Caller::InBody));
         let key = || keys.first().clone();
         match held {
-            None => Ok(Continue(ResolvedOptions { caller, ..resolved })),
+            None => Ok(Continue(resolved)),
             Some(SurroundingLease::Covers(handle)) if options.reentrant => match handle.inner().loss() {
                 None => Ok(Break(handle)),
                 Some(reason) => Err(LockError::Lost { key: key(), reason }),
             },
             Some(SurroundingLease::Covers(_)) => Err(LockError::Reentered {
                 key: key(),
-                wants_more: Private(false),
+                by: Private(Reentry::Call),
             }),
             Some(SurroundingLease::Overlaps(key)) => Err(LockError::Reentered {
                 key,
-                wants_more: Private(true),
+                by: Private(Reentry::WiderCall),
             }),
         }
     }
@@ -383,7 +386,7 @@ impl LockManager {
     ) -> Result<T, LockError> {
         let context = &self.0.context;
         context.add_namespace(&mut key)?;
-        if context.is_closed_to(Caller::InBody) {
+        if context.is_closed_to(Caller::Compensation) {
             return Err(LockError::ShutDown { key: Some(key) });
         }
         // Start the background thread if necessary, because the backend runs its own tasks there.
@@ -537,6 +540,8 @@ const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for releases and compensations after its grace period. This must stay
 /// below the documented 5 s. Any remaining locks expire with their ttl.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(4_500);
+/// How much of that time the leases of compensations get. The rest is for their releases.
+const COMPENSATION_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a shutdown waits for timed-out acquires, which may still create a lock on the server.
 /// The shutdown then sends one last release for each.
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
@@ -556,7 +561,10 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
             }
         }
         // The manager was never used. Skip `work`, whose timers need a tokio runtime.
-        None if manager.acquirers().is_empty() => close_to(manager, Caller::InBody),
+        None if manager.acquirers().is_empty() => {
+            close_to(manager, Caller::InBody);
+            close_to(manager, Caller::Compensation);
+        }
         None => work.await,
     }
     for acquirer in manager.acquirers() {
@@ -565,8 +573,7 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
 }
 
 /// Makes new and waiting calls of the kind `caller` fail with `ShutDown`. A shutdown calls this
-/// twice: at its start for calls outside a locked body (`Caller::Outside`), and after the grace
-/// period for nested calls (`Caller::InBody`).
+/// for each kind in turn.
 pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
     let context = &manager.context;
     match caller {
@@ -576,6 +583,7 @@ pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
             context.shutdown_started.cancel();
         }
         Caller::InBody => drop(context.tasks.close()),
+        Caller::Compensation => context.is_closed.store(true, Ordering::SeqCst),
     }
     for acquirer in manager.acquirers() {
         acquirer.end_closed_calls();
@@ -586,26 +594,27 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     let context = &manager.context;
     // Ignore the timeouts, because each step cleans up what the previous step left unfinished.
     let _ = timeout(grace, context.held_leases.wait()).await;
-    close_to(&manager, Caller::InBody);
-    mark_all_lost(&manager);
     let began = Instant::now();
-    let _ = timeout_at(began + BODY_DROP_TIMEOUT, context.tasks.wait()).await;
-    for acquirer in manager.acquirers() {
-        for lease in acquirer.active_leases.all() {
-            drop(
-                acquirer
-                    .active_leases
-                    .release(&lease, HoldEnd::Cancelled, Until::Answered),
-            );
-        }
-    }
+    stop_bodies(&manager, Caller::InBody, BODY_DROP_TIMEOUT).await;
     let _ = timeout_at(began + LAST_DELETION_AFTER, context.tasks.wait()).await;
     context.capabilities.releases.last_call();
+    let _ = timeout_at(began + COMPENSATION_TIMEOUT, context.tasks.wait()).await;
+    stop_bodies(&manager, Caller::Compensation, BODY_DROP_TIMEOUT / 2).await;
     let _ = timeout_at(began + CLEANUP_TIMEOUT, context.tasks.wait()).await;
 }
 
-fn mark_all_lost(manager: &ManagerInner) {
-    for lease in manager.leases() {
+/// Ends the leases whose bodies count as `caller`. Releases those that are not dropped in `time`.
+async fn stop_bodies(manager: &ManagerInner, caller: Caller, time: Duration) {
+    close_to(manager, caller);
+    let is_over = |lease: &Arc<LeaseInner>| lease.options.body <= caller;
+    for lease in manager.leases().filter(is_over) {
         lease.mark_lost(LostReason::Shutdown);
+    }
+    let _ = timeout(time, manager.context.tasks.wait()).await;
+    for acquirer in manager.acquirers() {
+        let leases = &acquirer.active_leases;
+        for lease in leases.all().into_iter().filter(is_over) {
+            drop(leases.release(&lease, HoldEnd::Cancelled, Until::Answered));
+        }
     }
 }

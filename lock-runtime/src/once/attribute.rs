@@ -1,17 +1,14 @@
 //! The `once` option: returns a cached result instead of running the body again.
 
-use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
-use crate::backend::BoxFuture;
 use crate::call::annotated::{BodyOutput, Call};
 use crate::call::return_type::Fallible;
 use crate::encoding::{self, EncodingError, ReadBack, Value};
-use crate::error::LockError;
 use crate::once::ResultCodec;
 use crate::once::record::{Fingerprint, Function, ResultSpec};
 
@@ -81,15 +78,15 @@ pub struct Once {
 }
 
 impl Call {
-    /// Acquires the lock, unless there is a cached result.
-    pub fn acquire_once<R>(&mut self, codec: &ResultCodec<R>, once: Once) -> BoxFuture<'_, ()> {
-        acquire_or_reject(self, once, codec.read_back)
+    /// Lets a cached result stand in for the lock and the body. Call this after all other options.
+    pub fn once<R>(&mut self, codec: &ResultCodec<R>, once: Once) {
+        acquire_once(self, once, codec.read_back);
     }
 
     /// Makes the release cache a successful `output`. Do not await between the body and this.
     pub fn cache<R>(&self, codec: &ResultCodec<R>, output: &BodyOutput<R>) {
         if let Some(output) = output {
-            codec.cache(self.handle(), output);
+            codec.cache(self.handle_with_once(), output);
         }
     }
 
@@ -107,16 +104,11 @@ impl Call {
     }
 }
 
-fn acquire_or_reject(call: &mut Call, once: Once, read_back: ReadBack) -> BoxFuture<'_, ()> {
-    Box::pin(async move {
-        if let Err(error) = acquire(call, once, read_back).await {
-            call.reject(error);
-        }
-    })
-}
-
-async fn acquire(call: &mut Call, once: Once, read_back: ReadBack) -> Result<(), LockError> {
-    let (key, options, manager) = call.take_request()?;
+fn acquire_once(call: &mut Call, once: Once, read_back: ReadBack) {
+    let (key, options, manager) = match call.take_request() {
+        Ok(request) => request,
+        Err(error) => return call.reject(error),
+    };
     let spec = ResultSpec {
         function: Some(Function {
             path: options.site.function,
@@ -128,9 +120,5 @@ async fn acquire(call: &mut Call, once: Once, read_back: ReadBack) -> Result<(),
         ttl: once.ttl,
         read_back,
     };
-    match manager.acquire_once(key, options, spec).await? {
-        Continue(handle) => call.take_lease(handle)?,
-        Break(cached) => call.set_cached(cached),
-    }
-    Ok(())
+    call.acquire_with(Box::pin(async move { manager.acquire_once(key, options, spec).await }));
 }

@@ -4,20 +4,21 @@ pub(crate) mod attribute;
 pub(crate) mod record;
 mod request;
 
-use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::atomic::Ordering;
 
 use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
 
 use crate::acquire::Acquisition;
-use crate::backend::{BoxFuture, RecordKind};
+use crate::backend::RecordKind;
+use crate::call::annotated::PendingOnce;
 use crate::encoding::{EncodingError, ReadBack};
-use crate::error::{LockError, Private};
+use crate::error::{LockError, Private, Reentry};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
-use crate::once::record::{CachedValue, PendingResult, ReadResult, ResultSpec};
+use crate::once::record::{PendingResult, ReadResult, ResultSpec};
 use crate::options::{CallOptions, MAX_DURATION};
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates this value, so that a
@@ -81,7 +82,7 @@ impl LockManager {
             let Continue(mut resolved) = self.resolve(&mut keys, &options)? else {
                 return Err(LockError::Reentered {
                     key,
-                    wants_more: Private(false),
+                    by: Private(Reentry::Call),
                 });
             };
             (resolved.accepts_result, resolved.wants_permit) = (true, wants_permit);
@@ -101,8 +102,6 @@ impl LockManager {
         })
     }
 }
-
-type PendingOnce<'a> = BoxFuture<'a, Result<ControlFlow<CachedValue, LeaseHandle>, LockError>>;
 
 impl<R> ResultCodec<R> {
     /// Makes the release of `handle` cache a successful `output`.

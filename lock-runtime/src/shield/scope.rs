@@ -91,3 +91,9 @@ pub(crate) fn is_finished() -> bool {
         .try_with(|innermost| innermost.with_outer().any(is_finished))
         .unwrap_or(false)
 }
+
+/// Returns true if no shield lies between the running code and the body that has `token`.
+pub(crate) fn is_innermost(token: Option<&ShieldToken>) -> bool {
+    let is_same = |innermost: &Arc<Scope>| token.is_some_and(|token| Arc::ptr_eq(&token.0, innermost));
+    CURRENT.try_with(is_same).unwrap_or(true)
+}

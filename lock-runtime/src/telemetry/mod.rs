@@ -5,6 +5,7 @@
 
 pub(crate) mod metrics;
 pub(crate) mod redaction;
+pub(crate) mod stuck;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

@@ -35,7 +35,11 @@ pub(crate) fn shown_reason(reason: &str, key: Option<&Key>, redact: bool) -> Str
 
 /// Returns the text of `error` and of its sources.
 pub(crate) fn shown_error(error: &LockError, redact: bool) -> String {
-    shown_reason(&with_sources(error), error.key(), redact)
+    match error {
+        // The text names the locks of the surrounding bodies too.
+        LockError::Conflict { .. } => unless_redacted(&error.to_string(), redact).to_owned(),
+        _ => shown_reason(&with_sources(error), error.key(), redact),
+    }
 }
 
 /// Returns a text from the application's code, or a placeholder. Such a text may contain any key,

@@ -13,6 +13,7 @@ use crate::error::LockError;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::reentrancy::current;
+use crate::once::record::PendingResult;
 
 /// Lets your PostgreSQL transaction commit only if no other holder has taken over the lock. A `Tie`
 /// holds the parameter of the statement [`Tie::SQL`]. With sqlx, use `TiedTransaction` instead.
@@ -25,9 +26,10 @@ use crate::lease::reentrancy::current;
 #[must_use = "a tie has no effect until you run `Tie::SQL` in the transaction"]
 pub struct Tie {
     value: String,
-    /// The fencing token in the holder's row on the server.
-    fence: u64,
+    /// The lowest of the tied leases.
     pub(super) lease: Lease,
+    /// The tied leases from the bottom up, each with the fencing token in its row on the server.
+    rows: Vec<(Lease, u64)>,
 }
 
 impl Tie {
@@ -120,10 +122,10 @@ impl Tie {
         value: &T,
     ) -> Result<(Self, Box<RawValue>), LockError> {
         let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), method, reason);
-        let Some(pending) = self.lease.inner().result.get() else {
+        let Some((owner, pending)) = self.pending_result() else {
             return Err(invalid(
-                "the lock was acquired without `once`, so it cannot cache a result; add `once`, or commit without \
-                 a result"
+                "the lock was acquired without `once`, so it cannot cache a result; add `once` to a lock in this \
+                 database, or commit without a result"
                     .to_owned(),
             ));
         };
@@ -134,27 +136,51 @@ impl Tie {
         })?;
         pending.is_tied.store(true, Ordering::Release);
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
-        Ok((
-            Self::new(&self.lease, self.fence, Some(StoreResult { result, result_ms })),
-            value,
-        ))
+        let tie = Self {
+            value: encode_rows(&self.rows, owner, Some(StoreResult { result, result_ms })),
+            ..self.clone()
+        };
+        Ok((tie, value))
     }
 
-    fn new(lease: &Lease, fence: u64, result: Option<StoreResult<'_>>) -> Self {
-        #[derive(serde_derive::Serialize)]
-        struct Value<'a> {
-            names: Vec<&'a str>,
-            fence: u64,
-            #[serde(flatten)]
-            result: Option<StoreResult<'a>>,
-        }
-        let names = lease.keys().iter().map(Key::name).collect();
-        Self {
-            value: json::encode(&Value { names, fence, result }),
-            fence,
-            lease: lease.clone(),
-        }
+    pub(super) fn leases(&self) -> impl Iterator<Item = &Lease> {
+        self.rows.iter().map(|(lease, _)| lease)
     }
+
+    /// Returns the lease with `once`. A re-entered one may have the caller's, which is older.
+    pub(super) fn pending_result(&self) -> Option<(&Lease, &PendingResult)> {
+        let with_once = self
+            .leases()
+            .filter_map(|lease| Some((lease, &**lease.inner().result.get()?)));
+        with_once.max_by_key(|(lease, _)| lease.inner().granted_at)
+    }
+}
+
+/// Returns the parameter of [`Tie::SQL`]. `result` is for the lease `main`.
+fn encode_rows(rows: &[(Lease, u64)], main: &Lease, result: Option<StoreResult<'_>>) -> String {
+    #[derive(serde_derive::Serialize)]
+    struct Row<'a> {
+        names: Vec<&'a str>,
+        fence: u64,
+    }
+    #[derive(serde_derive::Serialize)]
+    struct Value<'a> {
+        #[serde(flatten)]
+        main: Option<Row<'a>>,
+        #[serde(flatten)]
+        result: Option<StoreResult<'a>>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        others: Vec<Row<'a>>,
+    }
+    fn row((lease, fence): &(Lease, u64)) -> Row<'_> {
+        let names = lease.keys().iter().map(Key::name).collect();
+        Row { names, fence: *fence }
+    }
+    json::encode(&Value {
+        main: rows.iter().find(|(lease, _)| lease.is(main)).map(row),
+        result,
+        others: rows.iter().filter(|(lease, _)| !lease.is(main)).map(row).collect(),
+    })
 }
 
 // `Debug` is not derived, because a tie may contain a result with secret data.
@@ -170,6 +196,10 @@ impl Lease {
     /// Returns the value that ties a PostgreSQL transaction to this lease. No request is sent:
     /// the server checks the lease when you run [`Tie::SQL`].
     ///
+    /// If the lease's function has several attributes, the tie covers all of its leases on
+    /// PostgreSQL, which must be in one database. It does not cover those of the function's
+    /// callers.
+    ///
     /// ```
     /// use lock_runtime::postgres::Tie;
     ///
@@ -183,7 +213,16 @@ impl Lease {
     ///
     /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
-        self.inner().context.capabilities.require_transactions(self.key())?;
-        Ok(Tie::new(self, self.inner().begin_tie().get(), None))
+        let tied = || {
+            self.stack()
+                .filter(|lease| lease.inner().context.capabilities.has_transactions)
+        };
+        let lease = tied().next().unwrap_or(self).clone();
+        lease.inner().context.capabilities.require_transactions(lease.key())?;
+        let rows: Vec<_> = tied()
+            .map(|lease| (lease.clone(), lease.inner().begin_tie().get()))
+            .collect();
+        let value = encode_rows(&rows, &lease, None);
+        Ok(Tie { value, lease, rows })
     }
 }

@@ -54,6 +54,8 @@ mod plan;
 mod queue_check;
 #[path = "../../../lock-macros/src/queue_expand.rs"]
 mod queue_expand;
+#[path = "../../../lock-macros/src/stack.rs"]
+mod stack;
 #[path = "../../../lock-macros/src/suggest.rs"]
 mod suggest;
 #[path = "../../../lock-macros/src/syntax.rs"]
@@ -84,7 +86,7 @@ fuzz_target!(|text: &str| {
     };
     let (options, item) = (with_metavariables(options), with_metavariables(item));
     match attribute(options, item.clone()) {
-        Ok(expansion) => must_be_the_function(&item, expansion),
+        Ok((item, expansion)) => must_be_the_function(&item, expansion),
         Err(errors) => {
             must_be_errors(errors);
             must_have_no_queue_attributes(item);
@@ -92,17 +94,18 @@ fuzz_target!(|text: &str| {
     }
 });
 
-/// Does what the attribute does, but returns the errors without the function.
-fn attribute(options: TokenStream, item: TokenStream) -> Result<TokenStream, TokenStream> {
+/// Returns the function without its lower attributes and its expansion, or only the errors.
+fn attribute(options: TokenStream, item: TokenStream) -> Result<(TokenStream, TokenStream), TokenStream> {
     let mut errors = Errors::new();
     let args = args::parse(options, &mut errors);
-    let function = item::parse(item, &mut errors);
-    let plan = check::check(args, function.as_ref(), &mut errors);
+    let (lower, item) = stack::take_lower(item, &mut errors);
+    let function = item::parse(item.clone(), &mut errors);
+    let plan = stack::check(args, lower, function.as_ref(), &mut errors);
     errors.finish()?;
     let (Some(plan), Some(function)) = (plan, function) else {
         panic!("no plan, and no error says why");
     };
-    Ok(expand::expand(&plan, &function))
+    Ok((item, expand::expand(&plan, &function)))
 }
 
 /// Asserts that the signature is unchanged, and that a valid body stays valid.

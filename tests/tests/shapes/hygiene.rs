@@ -200,11 +200,8 @@ fn crate_option_accepts_reexport() {
 #[test]
 fn function_may_have_two_lock_attributes() {
     #[distributed_lock(key = "hygiene:outer:<id>")]
-    #[distributed_lock(key = "hygiene:inner:<id>", compensate = undo(id))]
+    #[distributed_lock(key = "hygiene:inner:<id>")]
     async fn ship(id: u8, _: String) -> Result<u8, LockError> {
-        Ok(id)
-    }
-    async fn undo(id: u8) -> Result<u8, LockError> {
         Ok(id)
     }
     assert_eq!(run(ship(1, String::new())).unwrap(), 1);

@@ -235,6 +235,9 @@ pub mod __private {
         pub async fn end(&mut self) {
             self.unlock();
         }
+        pub async fn compensate<F: Future>(&mut self, compensation: F) -> F::Output {
+            compensation.await
+        }
         pub fn lost_reason(&self) -> Option<LostReason> {
             self.is_lost.then_some(LostReason::Taken)
         }

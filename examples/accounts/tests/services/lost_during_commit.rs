@@ -55,7 +55,10 @@ impl Probe {
 
     async fn lose(&self, bank: &Bank) {
         bank.locks.force_release(KEY).await.unwrap();
-        within(SOON, "the loss", self.lease.get().unwrap().lost()).await;
+        eventually("the loss", SOON, async || {
+            self.lease.get().unwrap().ensure_held().is_err()
+        })
+        .await;
     }
 
     /// Runs `call`, whose lease is lost while its commit is blocked.
@@ -260,4 +263,37 @@ async fn commit_finishes_while_its_call_is_not_polled() {
     drop(blocker);
     bank.locks.shutdown(Duration::ZERO).await;
     assert_eq!(call.await.unwrap(), 1);
+}
+
+#[distributed_lock(key = keys[0], once = "1h", manager = bank.locks)]
+#[distributed_lock(key = keys[1], manager = bank.locks)]
+async fn once_above(bank: &Bank, probe: &Probe, keys: [&str; 2]) -> Result<i64, Error> {
+    probe.book(&bank.pool).await?.commit_with(1).await?;
+    probe.keep_working().await
+}
+
+#[distributed_lock(key = keys[0], manager = bank.locks)]
+#[distributed_lock(key = keys[1], once = "1h", manager = bank.locks)]
+async fn once_below(bank: &Bank, probe: &Probe, keys: [&str; 2]) -> Result<i64, Error> {
+    probe.book(&bank.pool).await?.commit_with(1).await?;
+    probe.keep_working().await
+}
+
+#[tokio::test]
+async fn commit_with_returns_its_value_whichever_lease_of_stack_is_lost() {
+    for keys in [[KEY, "account"], ["account", KEY]] {
+        for is_above in [true, false] {
+            let (bank, probe) = (Bank::open().await, Probe::default());
+            let call = async || {
+                if is_above {
+                    once_above(&bank, &probe, keys).await
+                } else {
+                    once_below(&bank, &probe, keys).await
+                }
+            };
+            assert_eq!(probe.lose_during_commit(&bank, call()).await.unwrap(), 1);
+            assert_eq!(call().await.unwrap(), 1);
+            assert_eq!(bank.receipts(), "1");
+        }
+    }
 }

@@ -5,6 +5,7 @@ mod layers;
 mod lost_during_commit;
 mod responses;
 mod sqlx_pool;
+mod stacked_ties;
 mod support;
 mod tied_jobs;
 mod tied_transaction;

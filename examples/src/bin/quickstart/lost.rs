@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_examples::Replica;
-use lock_runtime::{LockError, LostReason, distributed_lock};
+use lock_runtime::{LockError, LostReason, distributed_lock, key};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -41,7 +41,7 @@ pub(crate) async fn compensated([a, b, _]: &[Replica; 3]) -> Result<(), Failure>
     let at_work = Notify::new();
     let operator = async {
         at_work.notified().await;
-        let key = format!("order:{ORDER}");
+        let key = key!("order:<ORDER>");
         if let Some(holder) = b.locks.inspect(key.as_str()).await? {
             b.says(format_args!(
                 "sees that {} holds {key}, and takes the lock away by force",

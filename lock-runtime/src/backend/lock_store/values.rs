@@ -9,8 +9,8 @@ use super::{DynStore, LockStoreBackend};
 #[cfg(feature = "once")]
 use crate::backend::{Backend, Release, ResultBackend, StoreResult, retry_transient};
 use crate::backend::{
-    BackendErrorKind, BackendFuture, BackendResult, NewRecord, Record, RecordKind, ScheduleBackend, TimedRecords,
-    deadline,
+    BackendErrorKind, BackendFuture, BackendResult, NewRecord, Record, RecordKind, ScheduleBackend, TimedRecord,
+    TimedRecords, deadline,
 };
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
@@ -69,6 +69,14 @@ impl LockStoreBackend {
 }
 
 impl ScheduleBackend for LockStoreBackend {
+    fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
+        Box::pin(async move {
+            let deadline = self.deadline(timeout)?;
+            let text = self.get(value_key(name, Some(kind)), &deadline).await?;
+            Ok((self.now_ms(&deadline).await?, text.as_deref().and_then(Record::parse)))
+        })
+    }
+
     fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords> {
         Box::pin(async move {
             let deadline = self.deadline(timeout)?;

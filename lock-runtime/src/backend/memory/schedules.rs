@@ -1,14 +1,14 @@
-//! Stores the records of periodic jobs in memory. They do not expire.
+//! Stores records in memory. Those of periodic jobs do not expire.
 
 use std::time::Duration;
 
 use super::{MemoryBackend, ready};
-use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleBackend, Subscription, TimedRecords};
+use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleBackend, Subscription, TimedRecord};
 
 impl ScheduleBackend for MemoryBackend {
-    fn read<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, TimedRecords> {
-        let records = RecordKind::ALL.map(|kind| self.store.schedules.lock().get(&(name.to_owned(), kind)).cloned());
-        ready(Ok((self.store.unix_millis(), records)))
+    fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, TimedRecord> {
+        let record = self.store.schedules.lock().get(&(name.to_owned(), kind)).cloned();
+        ready(Ok((self.store.unix_millis(), record)))
     }
 
     fn changes(&self, name: &str) -> Option<Box<dyn Subscription>> {
@@ -22,6 +22,10 @@ impl ScheduleBackend for MemoryBackend {
             text: record.text.clone(),
         };
         let (mut records, key) = (self.store.schedules.lock(), (name.to_owned(), record.kind));
+        if record.kind == RecordKind::Waits {
+            records
+                .retain(|(_, kind), old| *kind != record.kind || old.written_ms + record.retention_ms > new.written_ms);
+        }
         if records.get(&key).is_none_or(|old| old.number <= new.number) {
             records.insert(key, new);
         }

@@ -41,7 +41,7 @@ use crate::backend::settings::BackendSettings;
 use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
     BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordKind, Released,
-    Renewals, Renewed, ResultBackend, ScheduleBackend, SubscribeTo, Subscription, TimedRecords, admit, invalid,
+    Renewals, Renewed, ResultBackend, ScheduleBackend, SubscribeTo, Subscription, TimedRecord, admit, invalid,
     renewed_together, retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "__admin")]
@@ -470,12 +470,10 @@ impl ResultBackend for PostgresBackend {
 }
 
 impl ScheduleBackend for PostgresBackend {
-    fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords> {
+    fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
         let parse = |(now_ms, record): (u64, Option<String>)| (now_ms, record.as_deref().and_then(Record::parse));
-        Box::pin(super::schedules::read_each(move |kind| {
-            let kind = kind.name();
-            self.send(Request::ReadRecord { name, kind }, timeout).map_ok(parse)
-        }))
+        let kind = kind.name();
+        Box::pin(self.send(Request::ReadRecord { name, kind }, timeout).map_ok(parse))
     }
 
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {

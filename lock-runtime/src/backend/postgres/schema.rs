@@ -38,7 +38,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 14,
+    version: 15,
     sql: SCHEMA,
 };
 

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use super::scripts::{READ_RECORD, WRITE_RECORD};
 use super::{RedisBackend, reply};
-use crate::backend::schedules::read_each;
-use crate::backend::{BackendFuture, NewRecord, RecordKind, ScheduleBackend, TimedRecords};
+use crate::backend::{BackendFuture, NewRecord, RecordKind, ScheduleBackend, TimedRecord};
 
 impl ScheduleBackend for RedisBackend {
-    fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords> {
-        Box::pin(read_each(move |kind| async move {
+    fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
+        Box::pin(async move {
             let script = READ_RECORD.keys(1).arg(self.names().record(kind, name));
             let deadline = self.deadline(timeout)?;
             reply::time_and_record(&self.0.topology.run(name, &script, &deadline).await?)
-        }))
+        })
     }
 
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {

@@ -20,6 +20,7 @@ use crate::backend::jobs::JobResult;
 use crate::error::{LockError, LostReason};
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
+use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::options::CallOptions;
 use crate::sync::Mutex;
@@ -55,7 +56,7 @@ pub(crate) trait Runner: Send + Sync {
     fn record_success(&self);
 
     /// Records that `retry_if` has refused the error of the body.
-    fn record_permanent_error(&self) -> BoxFuture<'_, ()>;
+    fn record_permanent_error(&self, lock: Lease) -> BoxFuture<'_, ()>;
 }
 
 #[derive(Debug)]

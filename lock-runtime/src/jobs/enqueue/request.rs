@@ -40,7 +40,7 @@ pub(crate) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
         });
         match reply.await {
             Ok(false) => Ok(()),
-            Ok(true) => Err(LockError::held_by(&key.into(), Duration::ZERO, None)),
+            Ok(true) => Err(LockError::conflict(key)),
             Err(failure) => Err(client.error(Some(key), failure)),
         }
     }))

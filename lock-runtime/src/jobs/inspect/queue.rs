@@ -12,7 +12,7 @@ use crate::backend::SubscribeTo;
 use crate::backend::jobs::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
-use crate::error::LockError;
+use crate::error::{LockError, Private, Reentry};
 use crate::jobs::client::{JobClient, StoreRequest};
 use crate::jobs::declare::return_type::Queued;
 use crate::jobs::enqueue::captured_call::capture;
@@ -20,6 +20,8 @@ use crate::jobs::enqueue::future::Enqueue;
 use crate::jobs::enqueue::request::enqueue;
 use crate::jobs::failure_reason::FailureReason;
 use crate::jobs::ticket::Ticket;
+use crate::jobs::waiting_slots;
+use crate::lease::reentrancy;
 use crate::manager::LockManager;
 
 /// The most dead letters that one request moves or deletes. A long script would block the server.
@@ -231,7 +233,9 @@ impl Queue {
     ///
     /// # Errors
     ///
-    /// See [`Queue`].
+    /// - [`LockError::Reentered`] if the job is unfinished, and the surrounding body holds its
+    ///   lock. Of a job with several attributes, only the top one's key is known here.
+    /// - The errors that [`Queue`] lists.
     ///
     /// # Panics
     ///
@@ -242,11 +246,24 @@ impl Queue {
     /// Cancel safe. The job is not affected.
     pub async fn wait(&self, ticket: Ticket) -> Result<JobOutcome, LockError> {
         let client = JobClient::new(&self.manager, None)?;
+        let outcome = async {
+            tokio::select! {
+                biased;
+                outcome = self.until_ended(&client, ticket) => outcome,
+                never = waiting_slots::watch(&client) => match never {},
+            }
+        };
+        unconstrained(outcome).await
+    }
+
+    async fn until_ended(&self, client: &JobClient, ticket: Ticket) -> Result<JobOutcome, LockError> {
         let channel = client.store.end_channel(ticket.0);
         let mut subscription = client.context.backend.subscribe(SubscribeTo::Jobs(&channel));
         // Subscribe before reading the state, so that the job's end notification cannot be missed.
         // If the subscription fails, the loop still polls.
-        let _subscribed = unconstrained(timeout(WAIT_POLL_INTERVAL / 4, subscription.ready())).await;
+        let _subscribed = timeout(WAIT_POLL_INTERVAL / 4, subscription.ready()).await;
+        let mut interval = client.store.poll_interval().map(|it| it.min(WAIT_POLL_INTERVAL));
+        let settled_by = Deadline::after(&client.background, WAIT_POLL_INTERVAL);
         loop {
             match self.find(ticket).await? {
                 FindReply::Job(record) if record.state == JobState::Dead => {
@@ -255,14 +272,21 @@ impl Queue {
                         error: record.error.unwrap_or_default(),
                     });
                 }
+                FindReply::Job(record) if is_held_here(client, &record.group) => {
+                    // A job releases its lock just before its result arrives.
+                    if record.state != JobState::Running || settled_by.left().is_zero() {
+                        let (key, by) = (record.group.into(), Private(Reentry::AwaitedJob));
+                        return Err(LockError::Reentered { key, by });
+                    }
+                    interval = Some(WAIT_POLL_INTERVAL / 10);
+                }
                 FindReply::Job(_) => {}
                 FindReply::Done => return Ok(JobOutcome::Done),
                 FindReply::Cancelled => return Ok(JobOutcome::Cancelled),
                 FindReply::Nothing => return Ok(JobOutcome::Unknown),
             }
-            let interval = client.store.poll_interval().map(|it| it.min(WAIT_POLL_INTERVAL));
             let next_poll = Deadline::after(&client.background, interval.unwrap_or(Duration::MAX));
-            let _woken = unconstrained(next_poll.limit(subscription.notified())).await;
+            let _woken = next_poll.limit(subscription.notified()).await;
             if client.background.is_stopped() {
                 return Err(LockError::ShutDown { key: None });
             }
@@ -393,4 +417,11 @@ impl Queue {
             .await
             .map_err(|failure| client.error(None, failure))
     }
+}
+
+fn is_held_here(client: &JobClient, key: &str) -> bool {
+    reentrancy::surrounding().iter().any(|lease| {
+        let is_ours = Arc::ptr_eq(&lease.inner().context, &client.context);
+        is_ours && lease.is_held() && lease.keys().iter().any(|held| held.as_str() == key)
+    })
 }

@@ -19,6 +19,7 @@ use crate::jobs::declare::registry::Functions;
 use crate::jobs::declare::run::{JobRun, RunReport};
 use crate::jobs::declare::state::WorkerState;
 use crate::jobs::failure_reason::FailureReason;
+use crate::jobs::waiting_slots::{RUNNING_JOB, RunningJob, WaitingSlots};
 use crate::lease::reentrancy::WORKER;
 use crate::manager::LockManager;
 use crate::sync::Mutex;
@@ -38,6 +39,7 @@ pub(super) struct WorkerContext {
     pub(super) reported_functions: Mutex<HashSet<String>>,
     /// Sent after each poll: false if the poll has found no job, and no earlier one is left.
     pub(super) is_busy: watch::Sender<bool>,
+    pub(super) waiting_slots: Arc<WaitingSlots>,
 }
 
 impl WorkerContext {
@@ -105,7 +107,12 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
         context.state.clone(),
         Arc::clone(turn) as _,
     );
-    let running = job_run.within((function.run)(job_run.clone()));
+    let running_job = RunningJob {
+        key: job.group.as_str().into(),
+        function: function.path,
+        worker: Arc::clone(&context.waiting_slots),
+    };
+    let running = RUNNING_JOB.scope(running_job, job_run.within((function.run)(job_run.clone())));
     let result = match AssertUnwindSafe(running).catch_unwind().await {
         Ok(()) => JobResult::of(job_run.take_report(), context, path, job),
         Err(panic) => JobResult::again(
@@ -120,6 +127,8 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
             telemetry::failed_in_shutdown(&context.manager.0.context, job, &error);
             JobResult::HandedBack
         }
+        // Only the compensation has succeeded.
+        JobResult::Done if turn.was_interrupted() => JobResult::HandedBack,
         JobResult::Retry { cause, error, .. } if turn.has_permanent_error() => JobResult::Dead { cause, error },
         result => result,
     }

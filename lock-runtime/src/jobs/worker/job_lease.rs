@@ -197,6 +197,10 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
+    pub(super) fn has_succeeded(&self) -> bool {
+        self.has_succeeded.load(Ordering::Acquire)
+    }
+
     pub(super) fn record_success(&self) {
         self.has_succeeded.store(true, Ordering::Release);
     }
@@ -235,7 +239,7 @@ impl Drop for JobLease {
         if self.settled.load(Ordering::Acquire) {
             return;
         }
-        let result = if self.has_succeeded.load(Ordering::Acquire) {
+        let result = if self.has_succeeded() {
             JobResult::Done
         } else if std::thread::panicking() {
             JobResult::Retry {

@@ -23,6 +23,7 @@ use crate::jobs::client::JobClient;
 use crate::jobs::declare::arguments::Unreadable;
 use crate::jobs::declare::registry::Functions;
 use crate::jobs::declare::state::WorkerState;
+use crate::jobs::waiting_slots::WaitingSlots;
 use crate::manager::LockManager;
 use crate::options::MAX_DURATION;
 use crate::sync::Mutex;
@@ -146,7 +147,8 @@ impl Worker {
     /// Sets how long running bodies may continue after the worker was stopped. The default is 30 s.
     ///
     /// After that time, the worker drops the remaining bodies, and other workers run their jobs
-    /// again. The interrupted run does not count as an attempt.
+    /// again. The interrupted run does not count as an attempt. A job's `compensate` runs first,
+    /// for at most 5 s, and its result is ignored.
     ///
     /// ```
     /// use std::time::Duration;
@@ -276,6 +278,10 @@ impl Worker {
             state: self.state,
             reported_functions: Mutex::default(),
             is_busy: watch::Sender::new(true),
+            waiting_slots: Arc::new(WaitingSlots {
+                concurrency: self.settings.concurrency,
+                keys: Mutex::default(),
+            }),
         });
         let counts = report_counts(&context, self.settings.poll_interval, &client);
         let stop = stop(Arc::clone(&context), client.clone());

@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
@@ -37,6 +37,8 @@ const FULL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The timeout for each step of stopping a worker: aborting bodies, and storing results.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long compensations may run after the grace period.
+const COMPENSATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of a `Worker`.
 pub(super) struct Settings {
@@ -54,6 +56,7 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     // `running` is declared after the values that its tasks use, so that the tasks are dropped
     // first.
     let mut running = JoinSet::new();
+    let mut tasks: Vec<(Weak<Turn>, AbortHandle)> = Vec::new();
     let mut stop = pin!(stop);
     let mut poller = Poller::new(&leases, &context, &slots, &settings);
     // Wait for the subscription before the first poll. Otherwise the worker could miss the
@@ -71,8 +74,9 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
             _ = stop.as_mut() => break,
             () = manager.shutdown_started.cancelled() => break,
             Some(turns) = poller.next_reply() => {
-                for turn in turns {
-                    running.spawn(boxed(run_job(Arc::clone(&context), Arc::new(turn))));
+                tasks.retain(|(_, task)| !task.is_finished());
+                for turn in turns.into_iter().map(Arc::new) {
+                    tasks.push((Arc::downgrade(&turn), running.spawn(boxed(run_job(Arc::clone(&context), turn)))));
                 }
                 context.is_busy.send_replace(!running.is_empty());
             }
@@ -90,17 +94,23 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     // Wait for the polls in flight, and discard their replies. A reply may contain newly leased
     // jobs, and dropping it puts those jobs back in the queue.
     while poller.next_reply().await.is_some() {}
-    let grace = async {
-        while let Some(ended) = running.join_next().await {
-            telemetry::run_ended(&ended);
-        }
-    };
-    if timeout(settings.grace, grace).await.is_err() {
+    if timeout(settings.grace, join_all(&mut running)).await.is_err() {
         tracing::warn!(
             jobs = running.len(),
             "the worker's shutdown grace period has expired; jobs that are still running are cancelled and may run \
              again"
         );
+        let mut compensates = false;
+        for (turn, task) in tasks {
+            if turn.upgrade().is_some_and(|turn| turn.stop()) {
+                compensates = true;
+            } else {
+                task.abort();
+            }
+        }
+        if compensates && timeout(COMPENSATION_TIMEOUT, join_all(&mut running)).await.is_err() {
+            tracing::warn!("a job's compensation was cancelled, because it ran for {COMPENSATION_TIMEOUT:?}");
+        }
         if timeout(LAST_REQUEST_TIMEOUT, running.shutdown()).await.is_err() {
             tracing::warn!(
                 "a job is blocking its thread and cannot be cancelled; the job may run again after `job_ttl` expires"
@@ -109,6 +119,12 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     }
     if timeout(LAST_REQUEST_TIMEOUT, leases.wait_settled()).await.is_err() {
         tracing::warn!("the worker stopped before it could save the outcome of some jobs; those jobs may run again");
+    }
+}
+
+async fn join_all(running: &mut JoinSet<()>) {
+    while let Some(ended) = running.join_next().await {
+        telemetry::run_ended(&ended);
     }
 }
 

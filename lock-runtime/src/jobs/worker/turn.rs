@@ -12,14 +12,14 @@ use super::job_lease::JobLease;
 use super::slots::{Slot, Slots};
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::backend::{BackendResult, BoxFuture};
-use crate::error::LockError;
+use crate::error::{LockError, LostReason};
 use crate::jobs::declare::run::{RunReport, Runner};
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::manager::LockManager;
-use crate::options::{CallOptions, LeaseOptions};
+use crate::options::{CallOptions, LeaseOptions, OnLost};
 use crate::sync::Mutex;
 
 /// How long a job holds its lock idle while it waits for a slot.
@@ -39,8 +39,10 @@ pub(super) struct Turn {
     slots: Arc<Slots>,
     /// `None` while the job waits for its lock, and after its run.
     slot: Mutex<Option<Slot>>,
-    /// The lease of the job's lock, once the body may start.
-    lock: OnceLock<Lease>,
+    /// The lease of the job's lock and its options, once the body may start.
+    lock: OnceLock<(Lease, CallOptions)>,
+    /// True once the worker's grace period has ended.
+    is_stopped: AtomicBool,
     /// True if a retry cannot help.
     has_permanent_error: AtomicBool,
 }
@@ -60,6 +62,7 @@ impl Turn {
             slots,
             slot: Mutex::new(slot),
             lock: OnceLock::new(),
+            is_stopped: AtomicBool::new(false),
             has_permanent_error: AtomicBool::new(false),
         }
     }
@@ -118,7 +121,7 @@ impl Turn {
         if job.is_suspect {
             super::telemetry::repeated(&self.manager.0.context, job);
         }
-        self.lock.get_or_init(|| lock.lease().clone());
+        self.lock.get_or_init(|| (lock.lease().clone(), options));
         Ok(lock)
     }
 
@@ -145,10 +148,29 @@ impl Turn {
         RunReport::Returned(JobResult::Postponed { delay, error: None })
     }
 
-    /// Returns true if the manager's shutdown may have stopped the body.
+    /// Stops the body. Returns true if the job's task must go on, to run its compensation.
+    pub(super) fn stop(&self) -> bool {
+        // A body that continues after a loss could answer it with `Ok`, which would end the job.
+        let Some((lock, options)) = self.lock.get().filter(|(_, options)| options.on_lost == OnLost::Abort) else {
+            return false;
+        };
+        self.is_stopped.store(lock.is_held(), Ordering::Release);
+        lock.inner().stop();
+        options.compensates
+    }
+
+    fn loss(&self) -> Option<LostReason> {
+        let stopped = self.is_stopped.load(Ordering::Acquire).then_some(LostReason::Shutdown);
+        stopped.or_else(|| self.lock.get()?.0.inner().recorded_loss())
+    }
+
+    /// Returns true if the end of a grace period may have stopped the body.
     pub(super) fn was_shut_down(&self) -> bool {
-        let lost = self.lock.get().and_then(|lock| lock.inner().recorded_loss());
-        self.manager.0.context.may_have_stopped_run(lost)
+        self.manager.0.context.may_have_stopped_run(self.loss())
+    }
+
+    pub(super) fn was_interrupted(&self) -> bool {
+        self.loss() == Some(LostReason::Shutdown) && !self.lease.has_succeeded()
     }
 
     pub(super) fn has_permanent_error(&self) -> bool {
@@ -177,11 +199,10 @@ impl Runner for Turn {
         self.lease.record_success();
     }
 
-    fn record_permanent_error(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
+    fn record_permanent_error(&self, lock: Lease) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
             // A lost lease is always retried. The body may have met the loss before any renewal, as
             // a refused fencing token or tie.
-            let Some(lock) = self.lock.get() else { return };
             // An outage ends, or it costs the lease.
             let mut extended = lock.extend().await;
             while extended.as_ref().is_err_and(LockError::is_unavailable) {

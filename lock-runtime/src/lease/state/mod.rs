@@ -3,6 +3,8 @@
 //! A loss takes two steps. It is first *recorded*, which only changes the state. It is then
 //! *reported* by [`LeaseInner::report_loss`], which wakes the body and writes a log line.
 
+mod renewals;
+
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -12,21 +14,22 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::backend::{AfterRelease, BackendErrorKind, BackendResult, Claim, Renewed};
+use crate::backend::{AfterRelease, Claim};
 use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::timer::{Timer, TimerKey};
 use crate::context::ManagerContext;
-use crate::context::outage_log::{FailingOperation, FailureGuard};
+use crate::context::outage_log::FailureGuard;
 use crate::context::warnings::Warning;
 use crate::error::LostReason;
 use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::commits::Commits;
-use crate::options::{Caller, LeaseOptions, StoppedBy};
+use crate::options::{LeaseOptions, StoppedBy};
 use crate::shield::scope::ShieldToken;
 use crate::sync::Mutex;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldMetrics;
+use crate::telemetry::stuck::LONG_BODY;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseState {
@@ -78,7 +81,7 @@ pub(crate) struct LeaseInner {
     pub(crate) timer: OnceLock<(Weak<Timer<Arc<LeaseInner>>>, TimerKey)>,
     signals: OnceLock<Box<Signals>>,
     /// Wakes the call that acquired the lease when the lease is lost. An `AtomicWaker` holds only
-    /// one waker, so re-entrant calls wait on `Signals::lost`.
+    /// one waker, so re-entrant calls wait on `Signals::ended`.
     pub(crate) body_waker: AtomicWaker,
 }
 
@@ -86,7 +89,7 @@ pub(crate) struct LeaseInner {
 /// need them.
 #[derive(Default)]
 struct Signals {
-    lost: Notify,
+    ended: Notify,
     /// Updated after each renewal, and when the lease ends. Holds the error if the renewal failed.
     renewals: watch::Sender<Option<String>>,
     commits: Commits,
@@ -106,6 +109,8 @@ struct Progress {
     deadline: BootInstant,
     /// When `max_hold` ends, or `NEVER` if it is not set.
     max_end: BootInstant,
+    /// When to warn that the body may hang, or `NEVER`.
+    long_at: BootInstant,
     next_renewal: BootInstant,
     is_renewing: bool,
     /// The number of ties whose transaction may still commit.
@@ -135,6 +140,13 @@ impl Progress {
             self.record_loss(LostReason::Expired);
         }
         self.state
+    }
+
+    fn visible_state(&self) -> LeaseState {
+        match self.state {
+            LeaseState::Held | LeaseState::Ended if self.is_stopped => LeaseState::Lost(LostReason::Shutdown),
+            state => state,
+        }
     }
 
     fn is_renewed_at(&mut self, now: BootInstant) -> bool {
@@ -171,6 +183,7 @@ impl LeaseInner {
         telemetry: Telemetry,
     ) -> Self {
         let max_end = options.max_hold.map(|max| grant.granted_at.plus(max));
+        let long_at = (options.max_hold.is_none() && !options.is_leader).then(|| grant.granted_at.plus(LONG_BODY));
         let progress = Progress {
             state: LeaseState::Held,
             is_released: false,
@@ -178,6 +191,7 @@ impl LeaseInner {
             is_stopped: false,
             deadline: grant.deadline,
             max_end: max_end.unwrap_or(BootInstant::NEVER),
+            long_at: long_at.unwrap_or(BootInstant::NEVER),
             next_renewal: grant.next_renewal,
             is_renewing: false,
             ties: 0,
@@ -225,13 +239,18 @@ impl LeaseInner {
         self.state().loss()
     }
 
-    /// Tells the code that still uses this lease, such as a blocking closure, that the library has
-    /// stopped its body. The lease is renewed until that code has ended, but looks lost to it.
+    /// Stops the body, and tells the code that still uses this lease, such as a blocking closure.
+    /// The lease is renewed until that code has ended, but looks lost to it.
     pub(crate) fn stop(&self) {
         let mut progress = self.progress.lock();
         progress.is_stopped |= !progress.is_released;
         drop(progress);
-        self.signals().lost.notify_waiters();
+        self.signals().ended.notify_waiters();
+        self.body_waker.wake();
+    }
+
+    pub(crate) fn allow_long_body(&self) {
+        self.progress.lock().long_at = BootInstant::NEVER;
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
@@ -240,10 +259,14 @@ impl LeaseInner {
 
     /// Returns the state that [`Lease`](super::Lease) shows to the application.
     pub(crate) fn visible_state(&self) -> LeaseState {
-        match self.state() {
-            LeaseState::Held | LeaseState::Ended if self.is_stopped() => LeaseState::Lost(LostReason::Shutdown),
-            state => state,
-        }
+        let mut progress = self.progress.lock();
+        progress.state_at(self.clock.now());
+        progress.visible_state()
+    }
+
+    /// Like [`visible_state`](Self::visible_state), but does not read the clock.
+    pub(crate) fn looks_lost(&self) -> bool {
+        self.progress.lock().visible_state().loss().is_some()
     }
 
     /// Returns the state in which a body has ended at `now`.
@@ -252,7 +275,7 @@ impl LeaseInner {
     /// because of one of those must count as stopped, even if the shutdown has not reached its own
     /// lease yet.
     fn state_at_end(&self, progress: &mut Progress, now: BootInstant) -> LeaseState {
-        if progress.state_at(now) == LeaseState::Held && self.context.is_closed_to(Caller::InBody) {
+        if progress.state_at(now) == LeaseState::Held && self.context.is_closed_to(self.options.body) {
             progress.record_loss(LostReason::Shutdown);
         }
         progress.state
@@ -268,7 +291,8 @@ impl LeaseInner {
         if self.handles.load(Ordering::Acquire) == 1 {
             progress.finished_at = now;
         }
-        self.state_at_end(&mut progress, now).loss()
+        self.state_at_end(&mut progress, now);
+        progress.visible_state().loss()
     }
 
     /// Like [`loss`](Self::loss), but does not read the clock, so it returns only a loss that is
@@ -318,6 +342,10 @@ impl LeaseInner {
         }
     }
 
+    pub(crate) fn is_used(&self) -> bool {
+        self.is_used.load(Ordering::Acquire)
+    }
+
     pub(crate) fn set_used(&self, is_used: bool) {
         self.is_used.store(is_used, Ordering::Release);
     }
@@ -333,16 +361,15 @@ impl LeaseInner {
     /// Also returns `None` if no body ran (`is_used` is false). Keeping the lock would then make
     /// other replicas skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
-        let is_used = || self.is_used.load(Ordering::Acquire);
-        let min_hold = self.options.hold_at_least.filter(|_| is_used())?;
+        let min_hold = self.options.hold_at_least.filter(|_| self.is_used())?;
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 
-    /// Returns a future that resolves when the lease is lost. The future misses a loss that
+    /// Returns a future that resolves when the lease is lost or released. It misses an end that
     /// happened before it was created, so create it first, then check [`loss`](Self::loss), and
     /// then await it.
-    pub(crate) fn wait_lost(&self) -> tokio::sync::futures::Notified<'_> {
-        self.signals().lost.notified()
+    pub(crate) fn wait_ended(&self) -> tokio::sync::futures::Notified<'_> {
+        self.signals().ended.notified()
     }
 
     fn signals(&self) -> &Signals {
@@ -353,6 +380,13 @@ impl LeaseInner {
         if let Some(signals) = self.signals.get() {
             signals.renewals.send_replace(failure);
         }
+    }
+
+    fn announce_end(&self) {
+        if let Some(signals) = self.signals.get() {
+            signals.ended.notify_waiters();
+        }
+        self.announce(None);
     }
 
     /// Counts a new tie, and returns the fencing token that it must present to the server.
@@ -410,10 +444,7 @@ impl LeaseInner {
         let shield = progress.shield.take();
         drop(progress);
         drop((held, shield));
-        if let Some(signals) = self.signals.get() {
-            signals.lost.notify_waiters();
-        }
-        self.announce(None);
+        self.announce_end();
         self.body_waker.wake();
         // Log last, because the tracing subscriber may be slow.
         if let Some(suppressed) = self.context.warnings.admit(Warning::LeaseLost) {
@@ -452,7 +483,7 @@ impl LeaseInner {
         }
         progress.failing = None;
         drop(progress);
-        self.announce(None);
+        self.announce_end();
         self.report_loss();
         true
     }
@@ -485,9 +516,10 @@ impl LeaseInner {
         } else {
             progress.state
         };
+        let end = progress.deadline.min(progress.max_end);
         match state {
-            LeaseState::Held if progress.is_renewing => progress.deadline.min(progress.max_end),
-            LeaseState::Held => progress.next_renewal.min(progress.deadline).min(progress.max_end),
+            LeaseState::Held if progress.is_renewing => end,
+            LeaseState::Held => progress.next_renewal.min(progress.long_at).min(end),
             // `held` is still `Some`, which means that the loss has not been reported yet. Return a
             // time in the past, so that the renewal task reports it immediately.
             LeaseState::Lost(_) if progress.held.is_some() => BootInstant::from_nanos(0),
@@ -561,134 +593,6 @@ pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootIns
         let early = fastrand::u64(0..=period / 10);
         sent.plus_nanos(period - early)
     })
-}
-
-impl LeaseInner {
-    /// Starts a renewal if one is due at `now`, or soon after. If this returns true, call
-    /// [`end_renewal`](Self::end_renewal) after the request.
-    #[must_use]
-    pub(crate) fn begin_renewal(&self, now: BootInstant) -> bool {
-        let early = self.options.renew_every.map_or(Duration::ZERO, |period| {
-            (period / 10).min(self.context.capabilities.renewal_window())
-        });
-        let mut progress = self.progress.lock();
-        if !progress.is_renewed_at(now) {
-            drop(progress);
-            self.report_loss();
-            return false;
-        }
-        if progress.is_renewing || now.plus(early) < progress.next_renewal {
-            return false;
-        }
-        progress.is_renewing = true;
-        // Reset `next_renewal` to `NEVER` now, not when the reply arrives. `renew_now` may set
-        // `next_renewal` while the request is in flight, and a later reset would erase that
-        // renewal.
-        let planned = std::mem::replace(&mut progress.next_renewal, BootInstant::NEVER);
-        drop(progress);
-        let late = now.since(planned);
-        if late > self.options.ttl / 10 && self.context.late_renewals.lock().is_due(now) {
-            let held = self.context.held_leases.len();
-            self.telemetry.renewal_late(self.key(), late, held);
-        }
-        true
-    }
-
-    pub(crate) fn renew_now(&self, now: BootInstant) {
-        if self.options.renew_every.is_some() {
-            self.progress.lock().schedule_renewal(now);
-        }
-    }
-
-    /// Makes a renewal due at `now`, even if renewal is turned off. Returns a receiver for
-    /// [`Signals::renewals`].
-    pub(crate) fn request_renewal(&self, now: BootInstant) -> watch::Receiver<Option<String>> {
-        let replies = self.signals().renewals.subscribe();
-        self.progress.lock().schedule_renewal(now);
-        if let Some((timer, key)) = self.timer.get()
-            && let Some(timer) = timer.upgrade()
-        {
-            timer.update(std::iter::once_with(|| (*key, self.next_event())));
-        }
-        replies
-    }
-
-    /// Returns how long to wait for a reply before retrying a renewal sent at `now`. The timeout is
-    /// short enough to leave time for a retry before the deadline.
-    pub(crate) fn request_timeout(&self, now: BootInstant) -> Duration {
-        const LONGEST: Duration = Duration::from_secs(1);
-        let left = self.deadline().since(now);
-        (self.options.ttl / 3).min(LONGEST).min(left / 2)
-    }
-
-    pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: BackendResult<Renewed>) {
-        let mut progress = self.progress.lock();
-        if progress.is_released && !progress.is_storing {
-            // Ignore the reply. If the release reached the server first, the renewal found no lock,
-            // and that must not be reported as a loss.
-            return;
-        }
-        // A reply that arrives after the deadline cannot revive the lease.
-        let is_held = progress.is_renewed_at(now);
-        let (mut renewed_with_margin, mut failure_reason) = (None, None);
-        match reply {
-            Ok(Renewed::Extended) if is_held => {
-                renewed_with_margin = Some(progress.deadline.since(now));
-                // Never move the deadline back: the reply to a later renewal may have arrived
-                // first.
-                progress.deadline = progress.deadline.max(deadline(sent, self.options.ttl));
-                progress.schedule_renewal(next_renewal(sent, &self.options));
-                progress.failing = None;
-            }
-            Ok(Renewed::Extended) => {}
-            Ok(Renewed::Missing) => progress.record_loss(LostReason::Missing),
-            Ok(Renewed::Taken) => progress.record_loss(LostReason::Taken),
-            Err(failure) if failure.kind == BackendErrorKind::WrongType => progress.record_loss(LostReason::Taken),
-            Err(failure) => {
-                failure_reason = Some(failure.reason);
-                let left = progress.deadline.since(now);
-                let delay = (self.options.ttl / 10)
-                    .min(left / 8)
-                    .clamp(Duration::from_millis(5), Duration::from_secs(1));
-                progress.schedule_renewal(now.plus(delay));
-                if is_held && progress.failing.is_none() {
-                    progress.failing = Some(Box::new(FailureGuard::new(&self.context, FailingOperation::Lease)));
-                }
-            }
-        }
-        drop(progress);
-        self.announce(failure_reason);
-        if let Some(margin) = renewed_with_margin {
-            self.metrics.renewed(margin);
-            self.telemetry.renewed(self.key(), self.fence);
-        }
-        self.report_loss();
-    }
-
-    /// Marks the renewal as finished. If `next_renewal` is still `NEVER`, no reply has scheduled
-    /// the next renewal, so it becomes due immediately.
-    pub(crate) fn end_renewal(&self) {
-        let now = self.clock.now();
-        let mut progress = self.progress.lock();
-        if progress.next_renewal == BootInstant::NEVER && self.options.renew_every.is_some() {
-            progress.next_renewal = now;
-        }
-        progress.is_renewing = false;
-    }
-
-    /// Returns the deadline that the next holder inherits in a hand-off, and the time by which it
-    /// must renew. Normally that is the time of this lease's next renewal. If a renewal is in
-    /// flight, it is `now`: the reply will extend only this lease's deadline, so the next holder
-    /// needs a renewal of its own.
-    pub(crate) fn schedule_after_hand_off(&self, now: BootInstant) -> (BootInstant, BootInstant) {
-        let progress = self.progress.lock();
-        let next_renewal = if progress.is_renewing {
-            now
-        } else {
-            progress.next_renewal
-        };
-        (progress.deadline, next_renewal)
-    }
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ async fn lease_is_valid_until_exactly_its_deadline() {
 #[tokio::test(start_paused = true)]
 async fn first_loss_reason_is_kept_and_wakes_waiting_task() {
     let lease = lease(&CallOptions::fail());
-    let lost = lease.wait_lost();
+    let lost = lease.wait_ended();
     lease.mark_lost(LostReason::Taken);
     lost.await;
     lease.mark_lost(LostReason::Missing);
@@ -335,7 +335,7 @@ fn deadline_is_ttl_minus_one_percent_and_2_ms() {
 async fn reading_expired_lease_wakes_no_task() {
     let lease = lease(&CallOptions::fail());
     let counted = || counts(&lease.context);
-    let mut lost = std::pin::pin!(lease.wait_lost());
+    let mut lost = std::pin::pin!(lease.wait_ended());
     assert!(futures_util::poll!(&mut lost).is_pending());
     advance(VALID).await;
     assert_eq!(

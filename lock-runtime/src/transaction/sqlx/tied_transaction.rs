@@ -17,6 +17,7 @@ use crate::backend::BoxFuture;
 use crate::error::LockError;
 #[cfg(feature = "queue")]
 use crate::jobs::{Enqueue, IntoJob, PreparedJob};
+use crate::lease::Lease;
 use crate::transaction::tie::Tie;
 
 /// The SQLSTATE codes for a missing schema and a missing function.
@@ -73,7 +74,7 @@ pub struct TiedTransaction {
 
 impl TiedTransaction {
     /// Begins a transaction and ties it to the lease of the innermost locked body, in one round
-    /// trip.
+    /// trip. If that function has several attributes, all of its leases on PostgreSQL are tied.
     ///
     /// ```
     /// use lock_runtime::postgres::TiedTransaction;
@@ -242,20 +243,26 @@ impl TiedTransaction {
     /// Runs the statement `last` and commits, in one round trip.
     async fn finish(self, last: String, result: Option<Box<RawValue>>) -> Result<(), Error> {
         let Self { mut transaction, tie } = self;
-        let lease = tie.lease;
-        let tokens = (
-            lease.inner().commits_or_init().begin(),
-            lease.inner().context.tasks.token(),
-        );
+        // These are dropped from the bottom up, so that the last poll after an upper lease's loss
+        // is not held up by a lower one.
+        let begin = |lease: &Lease| {
+            (
+                lease.inner().commits_or_init().begin(),
+                lease.inner().context.tasks.token(),
+            )
+        };
+        let tokens: Vec<_> = tie.leases().map(begin).collect();
         let (reply, outcome) = oneshot::channel();
         let commit = async move {
             let outcome = execute(&mut transaction, last + "; COMMIT AND CHAIN").await;
             if outcome.is_ok() {
-                if let (Some(value), Some(pending)) = (result, lease.inner().result.get()) {
+                if let Some((value, (_, pending))) = result.zip(tie.pending_result()) {
                     pending.committed.get_or_init(|| value);
                 }
-                lease.inner().end_tie();
-                lease.inner().commits_or_init().succeed();
+                for lease in tie.leases() {
+                    lease.inner().end_tie();
+                    lease.inner().commits_or_init().succeed();
+                }
                 // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. Commit
                 // it, because a drop would show up as a rollback in the server's statistics.
                 spawn(transaction.commit());
@@ -264,7 +271,7 @@ impl TiedTransaction {
             drop(tokens);
             // Poll the body even if it no longer awaits this commit. Otherwise the success would
             // excuse a poll after a much later loss.
-            lease.inner().body_waker.wake();
+            tie.leases().for_each(|lease| lease.inner().body_waker.wake());
         };
         // Commit in a task, so that the reply is read even if the caller is dropped or not polled.
         match Handle::try_current() {

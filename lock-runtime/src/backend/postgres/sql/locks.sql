@@ -61,31 +61,39 @@ CREATE OR REPLACE PROCEDURE distributed_lock.tie(lease text) LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 DECLARE
   request jsonb := lease;
-  lease_fence bigint := request->'fence';
+  part jsonb;
+  lease_fence bigint;
   lock_name text;
   lease_ms bigint;
   lease_token uuid;
   idle_limit interval := current_setting('idle_in_transaction_session_timeout');
   ties bigint := coalesce(nullif(current_setting('distributed_lock.ties', true), ''), '0');
+  -- A released lease is accepted only to cache a result in a transaction that is already tied.
+  may_be_released boolean := ties > 0 AND request ? 'result';
 BEGIN
-  FOR lock_name IN SELECT jsonb_array_elements_text(request->'names') LOOP
-    -- A released lease is accepted only to cache a result in a transaction that is already tied.
-    SELECT ttl_ms, token INTO lease_ms, lease_token FROM distributed_lock.holder
-    WHERE name || '' = lock_name AND fence = lease_fence
-      AND (NOT is_released OR (ties > 0 AND request ? 'result')) FOR KEY SHARE;
-    EXIT WHEN NOT FOUND;
+  -- `others` are the leases of the function's other attributes. The one with the result comes last.
+  FOR part IN SELECT jsonb_array_elements(coalesce(request->'others', '[]') || (request - 'result'))
+  LOOP
+    lease_fence := part->'fence';
+    FOR lock_name IN SELECT jsonb_array_elements_text(part->'names') LOOP
+      SELECT least(ttl_ms, lease_ms), token INTO lease_ms, lease_token FROM distributed_lock.holder
+      WHERE name || '' = lock_name AND fence = lease_fence
+        AND (NOT is_released OR may_be_released) FOR KEY SHARE;
+      EXIT WHEN NOT FOUND;
+    END LOOP;
+    IF lease_ms IS NULL THEN
+      RAISE 'the lease is lost, so this transaction must not commit; if this happens every time, check that the '
+        'transaction begins inside the locked body and uses the same database as the locks' USING ERRCODE = 'DL001';
+    END IF;
+    -- Take an advisory lock on the hash of the owner token, so that `open_tie` can find this
+    -- session in `pg_locks`. That view does not show the row lock taken above. After 16 ties in one
+    -- transaction, all further ties use the number 0 instead of a hash, so that they do not fill
+    -- the server's lock table.
+    ties := ties + 1;
+    PERFORM set_config('distributed_lock.ties', ties::text, true),
+      pg_try_advisory_xact_lock_shared(1819239277,
+        CASE WHEN ties <= 16 THEN hashtext(lease_token::text) ELSE 0 END);
   END LOOP;
-  IF lease_ms IS NULL THEN
-    RAISE 'the lease is lost, so this transaction must not commit; if this happens every time, check that the '
-      'transaction begins inside the locked body and uses the same database as the locks' USING ERRCODE = 'DL001';
-  END IF;
-  -- Take an advisory lock on the hash of the owner token, so that `open_tie` can find this session
-  -- in `pg_locks`. That view does not show the row lock taken above. After 16 ties in one
-  -- transaction, all further ties use the number 0 instead of a hash, so that they do not fill the
-  -- server's lock table.
-  PERFORM set_config('distributed_lock.ties', (ties + 1)::text, true),
-    pg_try_advisory_xact_lock_shared(1819239277,
-      CASE WHEN ties < 16 THEN hashtext(lease_token::text) ELSE 0 END);
   IF request ? 'result' THEN
     PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
     IF NOT distributed_lock.store_result(lock_name, request) THEN

@@ -1,12 +1,14 @@
 //! `LockError`: all errors of this library. `LostReason`: why a lease was lost.
 
+mod conflict;
+
 use std::error::Error;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::duration::whole_millis;
+pub(crate) use self::conflict::ConflictCause;
 use crate::holder::{Holder, StoredLock};
 use crate::key::{Key, Keys};
 
@@ -39,17 +41,12 @@ use crate::key::{Key, Keys};
 #[non_exhaustive]
 pub enum LockError {
     /// Another caller holds the lock. The body did not run. Retry later, or let the call wait with
-    /// `on_conflict = "retry"` and a longer `wait`.
+    /// `on_conflict = "retry"` and a longer `wait`, unless it is a [deadlock](Self::is_deadlock).
     ///
     /// On PostgreSQL, an open tied transaction keeps its lock held. If your code opened it before
     /// this call, the two wait for each other: commit first, or take the lock once around the whole
     /// transaction.
-    #[error(
-        "{}lock `{key}` is held by {}; {}",
-        after_waiting(*.waited),
-        held_by(.holder.0.as_deref()),
-        after_conflict(.holder.0.as_deref())
-    )]
+    #[error("{}", .cause.0.describe(.key, *.waited, .holder.0.as_deref()))]
     #[non_exhaustive]
     Conflict {
         /// The requested lock. If several were requested, this is the one that another caller held.
@@ -59,7 +56,7 @@ pub enum LockError {
         #[doc(hidden)]
         holder: Private<Option<Box<Holder>>>,
         #[doc(hidden)]
-        wanted_permit: Private<bool>,
+        cause: Private<Box<ConflictCause>>,
     },
     /// The backend did not reply, or it refused the request. It may be out of memory, read-only or
     /// still loading its data, or the database user may lack a permission. The body did not run.
@@ -99,13 +96,13 @@ pub enum LockError {
     ///
     /// If your code has no nested call, a macro such as `#[cached]` or `#[server]` has copied the
     /// function and its lock. Put `#[distributed_lock]` above that macro.
-    #[error("lock `{key}` is already held by an outer call{}", after_reentry(.wants_more.0))]
+    #[error("lock `{key}` is already held by an outer call{}", after_reentry(.by.0))]
     #[non_exhaustive]
     Reentered {
         /// The requested lock.
         key: Key,
         #[doc(hidden)]
-        wants_more: Private<bool>,
+        by: Private<Reentry>,
     },
     /// The call specifies no manager, and none is installed. Call
     /// [`install`](crate::LockManager::install) at application startup, or write `manager = …` in
@@ -372,20 +369,27 @@ fn invalid_option(option: &str) -> String {
     }
 }
 
-fn after_conflict(holder: Option<&Holder>) -> &'static str {
-    if holder.and_then(Holder::open_tie).is_some() {
-        "if the calling code opened it, commit that transaction first; otherwise retry later"
-    } else {
-        "retry later, or let the call wait longer (see `on_conflict` and `wait`)"
-    }
+/// What needs a lock that its surrounding body holds.
+#[derive(Clone, Copy)]
+pub enum Reentry {
+    Call,
+    /// A call that needs more keys than that body has, or another mode.
+    WiderCall,
+    #[cfg(feature = "queue")]
+    AwaitedJob,
 }
 
-fn after_reentry(wants_more: bool) -> &'static str {
-    if wants_more {
-        ", and the inner call needs more keys or another lock mode; lock all the keys exclusively in the outer call, \
-         and make the inner call `reentrant`"
-    } else {
-        ", so waiting would deadlock; use another key, or make the inner call `reentrant` unless it uses `once`"
+fn after_reentry(reentry: Reentry) -> &'static str {
+    match reentry {
+        Reentry::Call => {
+            ", so waiting would deadlock; use another key, or make the inner call `reentrant` unless it uses `once`"
+        }
+        Reentry::WiderCall => {
+            ", and the inner call needs more keys or another lock mode; lock all the keys exclusively in the outer \
+             call, and make the inner call `reentrant`"
+        }
+        #[cfg(feature = "queue")]
+        Reentry::AwaitedJob => ", so the job cannot run; wait for it after that call has returned",
     }
 }
 
@@ -399,7 +403,7 @@ impl LockError {
     /// ```
     #[must_use]
     pub fn conflict(key: impl Into<Key>) -> Self {
-        Self::held_by(&key.into().into(), Duration::ZERO, None)
+        Self::held_by(&key.into().into(), Duration::ZERO, None, ConflictCause::default())
     }
 
     /// Creates a [`Lost`](Self::Lost), for tests of your error handling.
@@ -468,6 +472,22 @@ impl LockError {
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Conflict { .. })
+    }
+
+    /// Returns true if this nested call and another one each waited for a lock that the other's
+    /// caller held. Such an error is also a [conflict](Self::is_conflict).
+    ///
+    /// The other call continues when the surrounding body has ended, so retry the outermost call,
+    /// not this one. [`guide::nesting`](crate::guide::nesting) says which deadlocks are detected.
+    ///
+    /// ```
+    /// use lock_runtime::LockError;
+    ///
+    /// assert!(!LockError::conflict("order:7").is_deadlock());
+    /// ```
+    #[must_use]
+    pub fn is_deadlock(&self) -> bool {
+        matches!(self, Self::Conflict { cause, .. } if cause.0.is_deadlock)
     }
 
     /// Returns true if the backend does not reply or refuses requests, or if the manager is shut
@@ -546,7 +566,7 @@ impl LockError {
 
     /// Creates a `Conflict` for the key that another caller holds. If that key is unknown, the
     /// error names the first of `keys`.
-    pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
+    pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>, cause: ConflictCause) -> Self {
         let index = holder.as_ref().map_or(0, |holder| holder.key_index);
         let key = keys.all().get(index).unwrap_or(keys.first()).clone();
         let holder = holder.filter(StoredLock::is_known);
@@ -555,7 +575,7 @@ impl LockError {
             key,
             waited,
             holder: Private(holder),
-            wanted_permit: Private(false),
+            cause: Private(Box::new(cause)),
         }
     }
 
@@ -607,17 +627,6 @@ impl LockError {
     }
 }
 
-fn held_by(holder: Option<&Holder>) -> String {
-    holder.map_or_else(|| "another caller".to_owned(), Holder::describe)
-}
-
-fn after_waiting(waited: Duration) -> String {
-    match whole_millis(waited) {
-        Duration::ZERO => String::new(),
-        waited => format!("gave up after {waited:?}: "),
-    }
-}
-
 fn for_key(key: Option<&Key>) -> impl fmt::Display {
     key.map_or_else(String::new, |key| format!(" for lock `{key}`"))
 }
@@ -660,7 +669,8 @@ mod tests {
 
     #[test]
     fn conflict_shows_wait_time_only_after_waiting() {
-        let text = |waited| LockError::held_by(&Key::from("a").into(), waited, None).to_string();
+        let text =
+            |waited| LockError::held_by(&Key::from("a").into(), waited, None, ConflictCause::default()).to_string();
         assert!(text(Duration::from_micros(900)).starts_with("lock `a` is held by another caller; retry"));
         assert!(text(Duration::from_micros(40_900)).starts_with("gave up after 40ms: lock `a` is held by"));
     }

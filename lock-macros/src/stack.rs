@@ -1,0 +1,158 @@
+//! Several `#[distributed_lock]` attributes on one function.
+//!
+//! The compiler would expand them from the top down, which makes the lowest one lock first. So the
+//! top one takes the others off the function, and expands all of them.
+
+use crate::args::{self, Args};
+use crate::check;
+use crate::error::Errors;
+use crate::item::Item;
+use crate::option_value::{Key, OnLost, Policy};
+use crate::plan::Plan;
+use crate::syntax::{head, is_inert, without_group};
+use proc_macro2::{Span, TokenStream, TokenTree};
+use quote::quote;
+use syn::parse::Parser;
+use syn::spanned::Spanned;
+use syn::{Attribute, Ident, Meta};
+
+/// Parses the lower attributes, and returns the function without them.
+pub(crate) fn take_lower(item: TokenStream, errors: &mut Errors) -> (Vec<Args>, TokenStream) {
+    let Ok((mut attrs, vis, sig, rest)) = head.parse2(without_group(item.clone())) else {
+        return (Vec::new(), item);
+    };
+    if is_expanded(rest.clone()) {
+        let message = "the attribute above cannot see this one under another name, so they would lock in the wrong \
+            order: write `#[distributed_lock(…)]`";
+        errors.at(Span::call_site(), message);
+    }
+    let Some(last) = attrs.iter().rposition(is_ours) else {
+        return (Vec::new(), item);
+    };
+    for between in attrs[..last].iter().filter(|attr| !is_ours(attr) && !is_inert(attr)) {
+        errors.over(
+            between,
+            "this attribute cannot run between two locks: move it below the last `#[distributed_lock]`",
+        );
+    }
+    let parse = |attr: Attribute| {
+        let span = Some(attr.path().span());
+        let options = match attr.meta {
+            Meta::List(list) => list.tokens,
+            Meta::Path(_) | Meta::NameValue(_) => TokenStream::new(),
+        };
+        Args {
+            lower_span: span,
+            ..args::parse(options, errors)
+        }
+    };
+    let lower = attrs.extract_if(.., |attr| is_ours(attr)).map(parse).collect();
+    (lower, quote!(#(#attrs)* #vis #sig #rest))
+}
+
+fn is_ours(attr: &Attribute) -> bool {
+    attr.path()
+        .segments
+        .last()
+        .is_some_and(|last| last.ident == "distributed_lock")
+}
+
+/// Returns true if the body has the code of an earlier expansion.
+fn is_expanded(body: TokenStream) -> bool {
+    let trees: Vec<TokenTree> = body.into_iter().collect();
+    (0..trees.len()).any(|start| match &trees[start..] {
+        [TokenTree::Group(group), ..] => is_expanded(group.stream()),
+        [TokenTree::Ident(module), _, _, TokenTree::Ident(name), ..] => module == "__private" && name == "CallOptions",
+        _ => false,
+    })
+}
+
+/// Checks all attributes of a function, and returns the plan of the top one.
+pub(crate) fn check(top: Args, lower: Vec<Args>, item: Option<&Item>, errors: &mut Errors) -> Option<Plan> {
+    let all: Vec<&Args> = [&top].into_iter().chain(&lower).collect();
+    for (position, args) in all.iter().enumerate().filter(|_| !lower.is_empty()) {
+        check_below(args, &all[..position], errors);
+    }
+    let top = check::check(top, item, errors);
+    let lower: Vec<_> = lower.into_iter().map(|args| check::check(args, item, errors)).collect();
+    let mut top = top?;
+    for mut plan in lower.into_iter().collect::<Option<Vec<_>>>()? {
+        top.error = top.error.or(plan.error.take());
+        top.krate = top.krate.or(plan.krate.take());
+        top.variables.append(&mut plan.variables);
+        top.lower.push(plan);
+    }
+    Some(top)
+}
+
+/// Reports what cannot work in a stack, below the attributes `upper`.
+fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
+    let any = |is_so: &dyn Fn(&Args) -> bool| upper.iter().any(|upper| is_so(upper));
+    let on_lost = |args: &Args| args.on_lost.as_ref().map_or(OnLost::Abort, |given| given.value);
+    let error = |args: &Args| args.error.as_ref().map(|given| given.at.to_string());
+    let (policy, is_below_once) = (args.policy(), any(&|upper| upper.has("once")));
+    let rules = [
+        (
+            "compensate",
+            args.has("compensate"),
+            "`compensate` needs a function with a single `#[distributed_lock]`: list all keys in one attribute, as \
+             in `key = [\"order:<id>\", \"stock:<item>\"]`, or move the lower lock to a function that the body calls",
+        ),
+        (
+            "on_lost",
+            upper.first().is_some_and(|top| on_lost(top) != on_lost(args)),
+            "all locks of a function protect the same body: write the same `on_lost` in each attribute",
+        ),
+        (
+            "on_conflict",
+            policy == Policy::Queue && !upper.is_empty(),
+            "only the top attribute can enqueue a job: move this one to the top, or write `on_conflict = \"retry\"`",
+        ),
+        (
+            "on_conflict",
+            matches!(policy, Policy::Fail | Policy::Skip) && any(&|upper| upper.policy() == Policy::Queue),
+            "a job must wait for its lower locks: write `on_conflict = \"retry\"` in this attribute",
+        ),
+        (
+            "on_conflict",
+            policy == Policy::Skip && is_below_once,
+            "a skipped call has no result for the `once` above: move this attribute above it, or write \
+             `on_conflict = \"retry\"`",
+        ),
+        (
+            "once",
+            args.has("once") && is_below_once,
+            "a function has only one result to cache: keep `once` in the attribute whose key identifies the request",
+        ),
+        (
+            "once",
+            args.has("once") && any(&|upper| upper.policy() == Policy::Queue),
+            "a queued call has no result to cache: move this attribute to a function that the job calls",
+        ),
+        (
+            "error",
+            args.has("error") && any(&|upper| upper.has("error") && error(upper) != error(args)),
+            "`error` converts the errors of all locks of a function: write it in only one attribute",
+        ),
+        (
+            "key",
+            any(&|upper| has_same_lock(upper, args)),
+            "an attribute above already locks this key: write all of its options in one attribute",
+        ),
+    ];
+    for (option, _, message) in rules.into_iter().filter(|(_, is_broken, _)| *is_broken) {
+        let written = args.written.iter().find(|name| *name == option);
+        errors.at(written.map_or(args.span(), Ident::span), message);
+    }
+}
+
+fn has_same_lock(one: &Args, other: &Args) -> bool {
+    let manager = |args: &Args| args.manager.as_ref().map(|given| given.at.to_string());
+    let is_same =
+        |keys: (&Key, &Key)| matches!(keys, (Key::Template(one), Key::Template(other)) if one.value() == other.value());
+    manager(one) == manager(other)
+        && one
+            .keys
+            .iter()
+            .any(|one| other.keys.iter().any(|other| is_same((one, other))))
+}

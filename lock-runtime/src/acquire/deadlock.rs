@@ -1,0 +1,313 @@
+//! Detects a deadlock of two nested calls, each of which waits for a lock that the other's caller
+//! holds. `ARCHITECTURE.md` explains why it reports only a cycle that has existed.
+//!
+//! A held lock has a record with one line for each wait in its body:
+//!
+//! ```text
+//! <id of the wait>;<hashes of the locks that it wants>;<ids of the waits that it has answered>
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{join_all, select_all};
+use tokio::sync::{Notify, watch};
+use uuid::Uuid;
+
+use crate::backend::{NewRecord, REPLY_TIMEOUT, RecordKind, ScheduleBackend};
+use crate::background::runtime::BackgroundRuntime;
+use crate::context::ManagerContext;
+use crate::key::{Key, Keys, hash};
+use crate::lease::active_leases::ActiveLeases;
+use crate::lease::{Lease, reentrancy};
+use crate::options::LockMode;
+use crate::sync::Mutex;
+
+/// The pause after the writes, and after the reads. A detection takes at most ten of them.
+const PAUSE: Duration = Duration::from_millis(200);
+/// A record need not outlast its wait, because the later wait of a cycle makes the earlier one
+/// write again.
+const RETENTION_MS: u64 = 10_000;
+
+/// One task serves all nested waits of a manager, so that a crowd reads its lock's record once.
+#[derive(Default)]
+pub(super) struct DeadlockDetector {
+    /// The task runs while this is not empty.
+    waits: Mutex<Vec<Arc<Wait>>>,
+    /// Notified when a wait has something to write.
+    changed: Notify,
+}
+
+struct Wait {
+    /// Of two waits in a cycle, the one with the greater id fails.
+    id: String,
+    held: Vec<Lease>,
+    wanted: Keys,
+    answered: Mutex<BTreeSet<String>>,
+    is_written: AtomicBool,
+    /// Closed when the wait has ended.
+    rivals: watch::Sender<Vec<Rival>>,
+}
+
+/// A wait in the opposite direction. It may have ended long ago.
+#[derive(Clone)]
+struct Rival {
+    id: String,
+    cycle: Cycle,
+    has_answered: bool,
+}
+
+#[derive(Clone)]
+pub(super) struct Cycle {
+    pub(super) held: Key,
+    pub(super) wanted: Key,
+}
+
+impl DeadlockDetector {
+    /// Returns if the call that polls this must fail, to end a deadlock. Poll it only while that
+    /// call waits for `wanted`.
+    pub(super) async fn detect(self: &Arc<Self>, leases: &ActiveLeases, wanted: &Keys) -> Cycle {
+        while let Some(records) = records_of(&leases.context)
+            && let Some(held) = Some(exclusive_leases()).filter(|held| !held.is_empty())
+        {
+            let wait = Arc::new(Wait::new(held, wanted.clone()));
+            let mut rivals = wait.rivals.subscribe();
+            if self.add(Arc::clone(&wait)) {
+                let exchange = Arc::clone(self).exchange_records(records, Arc::clone(&leases.background));
+                leases.background.spawn(exchange);
+            }
+            // The call answers here, and not in the task, to prove that it still holds and waits.
+            // If it holds less by now, it begins again with a new id.
+            while rivals.changed().await.is_ok() && wait.still_holds() {
+                let rivals = rivals.borrow_and_update().clone();
+                for rival in rivals {
+                    if rival.has_answered && wait.id > rival.id {
+                        return rival.cycle;
+                    }
+                    if wait.answered.lock().insert(rival.id) {
+                        wait.is_written.store(false, Ordering::Release);
+                        self.changed.notify_one();
+                    }
+                }
+            }
+        }
+        pending().await
+    }
+
+    /// A request that fails is repeated in the next round. The waiting calls report an outage.
+    async fn exchange_records(self: Arc<Self>, records: Arc<dyn ScheduleBackend>, background: Arc<BackgroundRuntime>) {
+        while let Some(waits) = self.waits().filter(|_| !background.is_stopped()) {
+            write_changes(&waits).await;
+            background.sleep(PAUSE).await;
+
+            let names: BTreeSet<_> = waits.iter().flat_map(|wait| wait.wanted.all()).map(Key::name).collect();
+            let subscriptions: Option<Vec<_>> = names.iter().map(|name| records.changes(name)).collect();
+            let reads = names
+                .iter()
+                .map(|name| records.read_one(name, RecordKind::Waits, REPLY_TIMEOUT));
+            let texts = join_all(reads).await.into_iter().map(|reply| Some(reply.ok()?.1?.text));
+            let texts: Vec<_> = texts.map(Option::unwrap_or_default).collect();
+            let mut holders = names
+                .into_iter()
+                .zip(texts.iter().map(|text| HolderWaits::parse(text)))
+                .collect();
+            for wait in &waits {
+                wait.find_rivals(&mut holders);
+            }
+            background.sleep(PAUSE).await;
+
+            // In memory, nothing may poll while a test skips paused time.
+            if let Some(mut subscriptions) = subscriptions {
+                let mut events = vec![self.changed.notified().boxed()];
+                events.extend(
+                    subscriptions
+                        .iter_mut()
+                        .map(|record| record.notified().map(drop).boxed()),
+                );
+                events.extend(waits.iter().map(|wait| wait.rivals.closed().boxed()));
+                select_all(events).await;
+            }
+        }
+    }
+
+    /// Returns true if the task must be started.
+    fn add(&self, wait: Arc<Wait>) -> bool {
+        let mut waits = self.waits.lock();
+        waits.push(wait);
+        self.changed.notify_one();
+        waits.len() == 1
+    }
+
+    /// Returns `None` if all waits have ended. The task must then end too.
+    fn waits(&self) -> Option<Vec<Arc<Wait>>> {
+        let mut waits = self.waits.lock();
+        waits.retain(|wait| !wait.rivals.is_closed());
+        (!waits.is_empty()).then(|| waits.clone())
+    }
+}
+
+/// Writes the record of each held lock in whose body a wait has changed.
+async fn write_changes(waits: &[Arc<Wait>]) {
+    let (mut bodies, mut changed) = (BTreeMap::new(), BTreeSet::new());
+    for wait in waits {
+        let has_changed = !wait.is_written.swap(true, Ordering::AcqRel);
+        for (lease, key) in wait.held_keys() {
+            let hold = (key.name(), lease.fence());
+            bodies.entry(hold).or_insert((lease, Vec::new())).1.push(wait);
+            changed.extend(has_changed.then_some(hold));
+        }
+    }
+    let mut writes = Vec::new();
+    for ((name, fence), (lease, waits)) in bodies.into_iter().filter(|(hold, _)| changed.contains(hold)) {
+        let record = NewRecord {
+            kind: RecordKind::Waits,
+            number: fence.get(),
+            text: waits.iter().map(|wait| wait.line()).collect(),
+            retention_ms: RETENTION_MS,
+        };
+        writes.push(async move {
+            if let Some(records) = records_of(&lease.inner().context)
+                && records.write(name, &record, REPLY_TIMEOUT).await.is_err()
+            {
+                waits
+                    .iter()
+                    .for_each(|wait| wait.is_written.store(false, Ordering::Release));
+            }
+        });
+    }
+    join_all(writes).await;
+}
+
+impl Wait {
+    fn new(held: Vec<Lease>, wanted: Keys) -> Self {
+        // The waits of one body sort together, so that only one of two bodies has calls that fail.
+        let body = held.last().map(|outermost| outermost.inner().claim.value.token);
+        Self {
+            id: format!("{}{}", body.unwrap_or_default().simple(), Uuid::new_v4().simple()),
+            held,
+            wanted,
+            answered: Mutex::default(),
+            is_written: AtomicBool::new(false),
+            rivals: watch::Sender::default(),
+        }
+    }
+
+    fn held_keys(&self) -> impl Iterator<Item = (&Lease, &Key)> {
+        self.held
+            .iter()
+            .flat_map(|lease| lease.keys().iter().map(move |key| (lease, key)))
+    }
+
+    /// Returns false if a lease has ended, or if the call has been moved out of its body.
+    fn still_holds(&self) -> bool {
+        let current = exclusive_leases();
+        self.held
+            .iter()
+            .all(|lease| current.iter().any(|other| lease.is(other)))
+    }
+
+    fn line(&self) -> String {
+        let wanted: Vec<_> = self.wanted.all().iter().map(short_name).collect();
+        let answered = Vec::from_iter(self.answered.lock().clone());
+        format!("{};{};{}\n", self.id, wanted.join(","), answered.join(","))
+    }
+
+    /// Tells the call of its rivals. `holders` has an entry for the name of each wanted lock.
+    fn find_rivals(&self, holders: &mut HashMap<&str, HolderWaits<'_>>) {
+        let held: HashMap<_, _> = self.held_keys().map(|(_, key)| (short_name(key), key)).collect();
+        let mut rivals = Vec::new();
+        for wanted in self.wanted.all() {
+            let Some(holder) = holders.get_mut(wanted.name()) else {
+                continue;
+            };
+            let mut add = |id: &str, held: &Key, has_answered| {
+                let (id, held, wanted) = (id.to_owned(), held.clone(), wanted.clone());
+                rivals.push(Rival {
+                    id,
+                    cycle: Cycle { held, wanted },
+                    has_answered,
+                });
+            };
+            if let Some((id, wants)) = holder.answers.get(&*self.id)
+                && let Some(key) = wants.split(',').find_map(|name| held.get(name))
+            {
+                add(id, key, true);
+            }
+            // Only one wait answers each rival, so that a record does not grow with the product of
+            // two crowds.
+            for (name, key) in &held {
+                for id in holder.wanting.remove(name.as_str()).unwrap_or_default() {
+                    add(id, key, false);
+                }
+            }
+        }
+        if !rivals.is_empty() {
+            self.rivals.send_replace(rivals);
+        }
+    }
+}
+
+/// The record of a wanted lock.
+#[derive(Default)]
+struct HolderWaits<'a> {
+    /// For the hash of a lock, the ids of the waits that want it.
+    wanting: HashMap<&'a str, Vec<&'a str>>,
+    /// For an answered id, the id and the wanted hashes of the wait that has answered it.
+    answers: HashMap<&'a str, (&'a str, &'a str)>,
+}
+
+impl<'a> HolderWaits<'a> {
+    fn parse(record: &'a str) -> Self {
+        let mut waits = Self::default();
+        for line in record.lines() {
+            if let [id, wants, answered, ..] = line.split(';').collect::<Vec<_>>()[..] {
+                for name in wants.split(',') {
+                    waits.wanting.entry(name).or_default().push(id);
+                }
+                waits
+                    .answers
+                    .extend(answered.split(',').map(|rival| (rival, (id, wants))));
+            }
+        }
+        waits
+    }
+}
+
+/// Returns `None` for Redlock and for stores, which may not support records.
+fn records_of(context: &ManagerContext) -> Option<Arc<dyn ScheduleBackend>> {
+    let capabilities = &context.capabilities;
+    capabilities.schedules.clone().filter(|_| capabilities.has_wait_queues)
+}
+
+/// A collision is harmless: a wait is answered only by one that has read its lock's own record.
+fn short_name(key: &Key) -> String {
+    format!("{:016x}", hash(key.name()))
+}
+
+fn exclusive_leases() -> Vec<Lease> {
+    let mut leases = reentrancy::surrounding();
+    leases.retain(|lease| lease.inner().claim.value.mode == LockMode::Exclusive && lease.is_held());
+    leases
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Consecutive releases read each other's records.
+    #[test]
+    fn stored_format_is_stable() {
+        let mut wait = Wait::new(Vec::new(), Key::from("a").into());
+        wait.id = "03".to_owned();
+        wait.answered.lock().extend(["01".to_owned(), "02".to_owned()]);
+        let line = wait.line();
+        assert_eq!(line, "03;af63dc4c8601ec8c;01,02\n");
+        let read = HolderWaits::parse(&line);
+        assert_eq!(read.wanting["af63dc4c8601ec8c"], ["03"]);
+        assert_eq!(read.answers["02"], ("03", "af63dc4c8601ec8c"));
+    }
+}

@@ -1,0 +1,57 @@
+//! What a call does besides waiting, once that takes long: it looks for a deadlock, and warns.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::acquirer::Acquirer;
+use super::deadlock::Cycle;
+use crate::backend::BoxFuture;
+use crate::background::clock::BootInstant;
+use crate::context::warnings::FunctionWarning;
+use crate::key::Keys;
+use crate::lease::reentrancy;
+use crate::options::{ResolvedOptions, StoppedBy};
+use crate::telemetry::stuck::{self, LONG_WAIT};
+
+/// A shorter wait sends nothing to detect a deadlock.
+const DEADLOCK_DELAY: Duration = Duration::from_millis(500);
+
+impl Acquirer {
+    /// Returns a future to poll while the call sleeps, or `None` if it would have nothing to do.
+    pub(super) fn watch_wait<'a>(
+        self: &'a Arc<Self>,
+        keys: &'a Keys,
+        options: &'a ResolvedOptions,
+        started: BootInstant,
+    ) -> Option<BoxFuture<'a, Cycle>> {
+        // Standbys and jobs are meant to wait.
+        let may_warn = options.wait.holder? > LONG_WAIT && options.lease.stopped_by == StoppedBy::Caller;
+        if !may_warn && reentrancy::current().is_none() {
+            return None;
+        }
+        let until_waited = move |time| self.background().sleep(started.plus(time).since(self.clock().now()));
+        let warn = async move {
+            until_waited(LONG_WAIT).await;
+            let (context, function) = (self.context(), options.site.function);
+            if context
+                .warnings
+                .admit_for(FunctionWarning::LongWait, function, self.clock().now())
+            {
+                stuck::long_wait(keys.first(), context.redact_keys, function);
+            }
+            pending().await
+        };
+        let detect = async move {
+            until_waited(DEADLOCK_DELAY).await;
+            self.deadlocks.detect(&self.active_leases, keys).await
+        };
+        Some(Box::pin(async move {
+            tokio::select! {
+                biased;
+                cycle = detect => cycle,
+                never = warn, if may_warn => never,
+            }
+        }))
+    }
+}

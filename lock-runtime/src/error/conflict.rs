@@ -1,0 +1,62 @@
+//! The message of a conflict, whose advice depends on who has met whom.
+
+use std::time::Duration;
+
+use crate::duration::whole_millis;
+use crate::holder::Holder;
+use crate::key::Key;
+
+const MAX_NAMED_KEYS: usize = 8;
+
+/// What a call knew when it gave up.
+#[derive(Clone, Default)]
+pub struct ConflictCause {
+    pub(crate) wanted_permit: bool,
+    /// The locks of the surrounding bodies. In a deadlock, only the one that the holder waits for.
+    pub(crate) held: Vec<Key>,
+    /// True if the holder is a guard of the call's manager.
+    pub(crate) is_own_guard: bool,
+    pub(crate) is_deadlock: bool,
+}
+
+impl ConflictCause {
+    pub(super) fn describe(&self, key: &Key, waited: Duration, holder: Option<&Holder>) -> String {
+        let mut held: Vec<_> = self
+            .held
+            .iter()
+            .take(MAX_NAMED_KEYS)
+            .map(|key| format!("`{key}`"))
+            .collect();
+        held.extend((self.held.len() > MAX_NAMED_KEYS).then(|| "…".to_owned()));
+        let held = held.join(", ");
+        if self.is_deadlock {
+            return format!(
+                "deadlock: the caller holds {held} and waits for lock `{key}`, whose holder waits for {held}; lock \
+                 them in the same order everywhere, or both in one call"
+            );
+        }
+        let mut text = match whole_millis(waited) {
+            Duration::ZERO => String::new(),
+            waited => format!("gave up after {waited:?}: "),
+        };
+        let name = holder.map_or_else(|| "another caller".to_owned(), Holder::describe);
+        text += &format!("lock `{key}` is held by {name}");
+        if !held.is_empty() {
+            text += &format!(", while the caller holds {held}");
+        }
+        text + "; " + self.advice(holder)
+    }
+
+    fn advice(&self, holder: Option<&Holder>) -> &'static str {
+        if holder.and_then(Holder::open_tie).is_some() {
+            "if the calling code opened it, commit that transaction first; otherwise retry later"
+        } else if self.is_own_guard {
+            "the holder is a guard of this manager, so release it first if the calling code has it, and otherwise \
+             retry later"
+        } else if self.held.is_empty() {
+            "retry later, or let the call wait longer (see `on_conflict` and `wait`)"
+        } else {
+            "retry the outermost call later, and check that all callers lock these keys in the same order"
+        }
+    }
+}
