@@ -74,6 +74,7 @@ pub mod kubernetes;
 pub mod load;
 pub mod migration;
 pub mod mysql;
+pub mod nested;
 pub mod platform;
 pub mod process;
 pub mod proxy;

@@ -72,6 +72,11 @@ impl Traces {
         spans.values().filter(|span| is_wanted(span)).cloned().collect()
     }
 
+    /// Returns the warnings that contain `text`.
+    pub fn warnings(&self, text: &str) -> Vec<Traced> {
+        self.events(|event| event.is_warning() && event.fields.say(text))
+    }
+
     /// Returns the matching events.
     pub fn events(&self, is_wanted: impl Fn(&Traced) -> bool) -> Vec<Traced> {
         let events = self.0.events.lock().unwrap();

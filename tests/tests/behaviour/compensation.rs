@@ -259,3 +259,40 @@ async fn no_compensation_when_ttl_passes_after_body_finished() {
     assert_eq!(again.get(), 0);
     assert!(!held(fixture.another_manager(), "job").await);
 }
+
+#[distributed_lock(key = "charge", compensate = locked_refund(locks, work), manager = locks)]
+async fn charge(locks: LockManager, gate: Gate, work: Duration) -> Result<&'static str, LockError> {
+    gate.pass().await;
+    Ok("charged")
+}
+
+#[distributed_lock(key = "charge", on_conflict = "retry", manager = locks)]
+async fn locked_refund(locks: LockManager, work: Duration) -> Result<&'static str, LockError> {
+    tokio::time::sleep(work).await;
+    Ok("refunded")
+}
+
+async fn charge_during_shutdown(fixture: &Fixture, refund_time: Duration) -> Result<&'static str, LockError> {
+    let gate = Gate::default();
+    let call = spawn(charge(fixture.manager().clone(), gate.clone(), refund_time));
+    gate.entered().await;
+    fixture.manager().shutdown(Duration::ZERO).await;
+    free_soon(fixture.another_manager(), "charge").await;
+    call.await.unwrap()
+}
+
+#[tokio::test]
+async fn compensation_calls_locked_function_during_shutdown() {
+    each_backend(async |fixture| {
+        assert_eq!(charge_during_shutdown(&fixture, ms(10)).await.unwrap(), "refunded");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_ends_lease_of_slow_compensation() {
+    let (fixture, started) = (Fixture::memory().await, tokio::time::Instant::now());
+    let error = charge_during_shutdown(&fixture, ms(60_000)).await.unwrap_err();
+    assert_eq!(error.lost_reason(), Some(LostReason::Shutdown));
+    assert!(started.elapsed() <= ms(5_000));
+}

@@ -257,3 +257,21 @@ async fn lost_reasons_have_distinct_messages() {
     assert_eq!(texts.len(), reasons.len());
     assert!(texts.iter().all(|text| !text.is_empty()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn ended_returns_after_release_and_after_loss() {
+    let locks = LockManager::in_memory();
+    for is_released in [true, false] {
+        let guard = locks.lock("feed").acquire().await.unwrap();
+        let lease = guard.lease().clone();
+        let task = spawn(async move { lease.ended().await });
+        tokio::time::sleep(ms(60_000)).await;
+        assert!(!task.is_finished());
+        if is_released {
+            drop(guard);
+        } else {
+            locks.force_release("feed").await.unwrap();
+        }
+        soon("the lease ends", task).await.unwrap();
+    }
+}

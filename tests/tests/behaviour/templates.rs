@@ -206,3 +206,15 @@ async fn placeholder_may_name_pattern_binding() {
         .unwrap();
     assert_eq!(key, "1:x 1 x");
 }
+
+#[tokio::test]
+async fn key_macro_gives_key_of_same_template() {
+    #[distributed_lock(key = "file:<path>:<range.start>:x", manager = locks)]
+    async fn both(locks: &LockManager, path: String, range: std::ops::Range<u8>) -> Result<String, LockError> {
+        let key = lock_runtime::key!("file:<path>:<range.start>:x");
+        assert_eq!(key.as_str(), current_key());
+        Ok(format!("{key} {path}"))
+    }
+    let shown = both(&LockManager::in_memory(), "in/a.txt".into(), 3..5).await.unwrap();
+    assert_eq!(shown, "file:in%2Fa.txt:3:x in/a.txt");
+}

@@ -15,6 +15,7 @@ mod admission;
 mod bursts;
 mod contender;
 mod dead_waiters;
+mod deadlocks;
 mod exclusion;
 mod fairness;
 mod foreign_clients;

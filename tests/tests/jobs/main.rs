@@ -26,6 +26,7 @@ mod limits;
 mod lost_replies;
 mod methods;
 mod namespaces;
+mod nesting;
 mod order;
 mod outages;
 mod outcomes;

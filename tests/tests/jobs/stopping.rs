@@ -201,3 +201,48 @@ async fn worker_returns_jobs_when_its_runtime_ends() {
     })
     .await;
 }
+
+#[distributed_lock(key = "order:7", on_conflict = "queue", compensate = refund(shop, undo), manager = shop)]
+async fn charge(#[state] shop: &Shop, undo: Action) -> Result<(), ShopError> {
+    shop.perform(7, "charge", &Action::Gate).await.map(drop)
+}
+
+#[distributed_lock(key = "order:8", manager = shop)]
+async fn refund(shop: &Shop, action: Action) -> Result<(), ShopError> {
+    shop.perform(8, "refund", &action).await.map(drop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn end_of_grace_runs_compensation_and_returns_job() {
+    for undo in [Action::Succeed, crate::support::fail(), Action::Gate] {
+        let locks = LockManager::in_memory();
+        let shop = Shop::new(&locks);
+        let ticket = locks.queue().enqueue(charge(&shop, undo)).await.unwrap();
+        let worker = WorkerTask::start(shop.worker(&locks).grace(ms(100)));
+        shop.until_running(1).await;
+        worker.stop().await;
+        assert_eq!(shop.started(), ["charge", "refund"]);
+        until_returned(&locks, ticket).await;
+    }
+}
+
+#[distributed_lock(key = "order:7", on_conflict = "queue", manager = shop)]
+async fn work_while_held(#[state] shop: &Shop) -> Result<(), ShopError> {
+    shop.perform(7, "first part", &Action::Succeed).await?;
+    let lease = lock_runtime::current().unwrap();
+    tokio::task::block_in_place(|| {
+        lock_tests::eventually_blocking("the stop", lock_tests::TIMEOUT, || !lease.is_held())
+    });
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_that_returns_early_at_end_of_grace_is_not_done() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    let ticket = locks.queue().enqueue(work_while_held(&shop)).await.unwrap();
+    let worker = WorkerTask::start(shop.worker(&locks).grace(ms(100)));
+    shop.until_started(1).await;
+    worker.stop().await;
+    until_returned(&locks, ticket).await;
+}

@@ -11,6 +11,7 @@ mod connect;
 mod contend;
 mod exit;
 mod lock;
+mod nested;
 mod periodic;
 mod queue;
 mod stores;
@@ -27,12 +28,13 @@ fn main() {
         ["kubernetes"] => stores::serve_kubernetes(),
         ["lock", ref arguments @ ..] => lock::run(arguments),
         ["mysql"] => stores::serve_mysql(),
+        ["nested", url] => nested::run(url),
         ["periodic", ref arguments @ ..] => periodic::run(arguments),
         ["queue", ref arguments @ ..] => queue::run(arguments),
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | cron | etcd | exit | kubernetes | lock | mysql | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | cron | etcd | exit | kubernetes | lock | mysql | nested | periodic | queue | sqlite, and its arguments"
         ),
     }
 }

@@ -1,0 +1,113 @@
+//! Warnings about work that may be stuck, or whose compensation cannot run.
+
+use std::future::pending;
+use std::time::Duration;
+
+use lock_runtime::{LockError, LockManager, distributed_lock, shield};
+use lock_tests::common::{Count, ms};
+use lock_tests::spawn;
+use lock_tests::traces::Traces;
+use tokio::time::sleep;
+use tracing::subscriber::set_default;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+#[track_caller]
+fn assert_warnings(traces: &Traces, text: &str, count: usize, function: &str) {
+    let warnings = traces.warnings(text);
+    assert_eq!(warnings.len(), count, "{warnings:?}");
+    for warning in warnings {
+        assert_eq!(warning.fields.get("key"), "stock");
+        assert!(warning.fields.get("function").ends_with(function), "{warning:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_waits_and_long_body_warn_once() {
+    #[distributed_lock(key = "stock", on_conflict = "retry", wait = "24h", manager = locks)]
+    async fn hang(locks: LockManager) -> Result<(), LockError> {
+        pending().await
+    }
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    for _ in 0..3 {
+        spawn(hang(locks.clone()));
+    }
+    for (time, waits, bodies) in [
+        (ms(59_000), 0, 0),
+        (ms(2_000), 1, 0),
+        (MINUTE * 4, 1, 1),
+        (MINUTE * 60, 1, 1),
+    ] {
+        sleep(time).await;
+        assert_warnings(&traces, "lock_runtime::long_wait", waits, "hang");
+        assert_warnings(&traces, "lock_runtime::long_body", bodies, "hang");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_standby_guard_and_limited_body_do_not_warn() {
+    #[distributed_lock(key = "import", max_hold = "1h", manager = locks)]
+    #[distributed_lock(key = "disk", manager = locks)]
+    async fn import(locks: &LockManager) -> Result<(), LockError> {
+        sleep(MINUTE * 10).await;
+        Ok(())
+    }
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    for _ in 0..2 {
+        spawn(locks.lock("feed").lead(|_| pending::<()>()));
+    }
+    let _guard = locks.lock("guard").acquire().await.unwrap();
+    import(&locks).await.unwrap();
+    assert_warnings(&traces, "", 0, "");
+}
+
+#[distributed_lock(key = "stock", reentrant, ttl = "2s", renew = false, compensate = undo(undone), manager = locks)]
+async fn reserve(locks: LockManager, undone: Count, work: Duration) -> Result<(), LockError> {
+    sleep(work).await;
+    Ok(())
+}
+
+async fn undo(undone: Count) -> Result<(), LockError> {
+    undone.add();
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn nested_compensation_warns_in_first_run_and_whenever_it_is_dropped() {
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let (locks, undone) = (LockManager::in_memory(), Count::default());
+    for (work, dropped) in [(ms(1), 0), (MINUTE, 1), (MINUTE, 2)] {
+        let place = locks.lock("order").max_hold(ms(1_000)).ttl(ms(1_000));
+        let placed = place.run(reserve(locks.clone(), undone.clone(), work)).await;
+        assert_eq!(placed.is_ok(), dropped == 0);
+        sleep(MINUTE * 10).await;
+        assert_warnings(&traces, "lock_runtime::nested_compensation", 1, "reserve");
+        assert_warnings(&traces, "compensation was dropped", dropped, "reserve");
+    }
+    assert_eq!(undone.get(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shielded_compensation_runs_without_warning() {
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let (locks, undone) = (LockManager::in_memory(), Count::default());
+    for key in ["order", "stock"] {
+        let body = async { shield(reserve(locks.clone(), undone.clone(), MINUTE)).await };
+        locks
+            .lock(key)
+            .max_hold(ms(1_000))
+            .ttl(ms(1_000))
+            .run(body)
+            .await
+            .unwrap_err();
+        sleep(MINUTE).await;
+    }
+    assert_eq!(undone.get(), 2);
+    assert_warnings(&traces, "compensation", 0, "");
+}

@@ -1,0 +1,123 @@
+//! Jobs that need a second lock, or wait for other jobs.
+
+use lock_runtime::jobs::Outcome;
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::traces::Traces;
+use lock_tests::{TIMEOUT, each_backend, eventually};
+use tokio::time::sleep;
+
+use crate::functions::ship;
+use crate::support::{
+    Action, Shop, ShopError, WorkerTask, get_job, hold_key, key, ms, promptly, until_dead, until_done,
+};
+
+#[distributed_lock(key = "order:<id>", on_conflict = "queue", attempts = 2, manager = shop)]
+#[distributed_lock(key = "courier", permits = 2, on_conflict = "retry", wait = "90s", manager = shop)]
+async fn limited(#[state] shop: &Shop, id: u64) -> Result<Outcome<u64>, ShopError> {
+    shop.perform(id, "limited", &Action::Gate).await.map(Outcome::Done)
+}
+
+#[tokio::test]
+async fn semaphore_below_queue_limits_jobs() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let mut tickets = Vec::new();
+        for id in 0..6 {
+            tickets.push(locks.queue().enqueue(limited(&shop, id)).await.unwrap());
+        }
+        let _worker = shop.work(locks);
+        shop.until_running(2).await;
+        lock_tests::until_waited_for(locks, "courier").await;
+        shop.open_gate(6);
+        for ticket in tickets {
+            until_done(locks, ticket).await;
+        }
+        assert_eq!(shop.max_running(), 2);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_lower_wait_uses_attempt() {
+    let traces = Traces::default();
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let (shop, _courier) = (Shop::new(&locks), hold_key(&locks, "courier").await);
+    let ticket = locks.queue().enqueue(limited(&shop, 7)).await.unwrap();
+    let _worker = shop.work(&locks);
+    sleep(ms(300_000)).await;
+    assert_eq!(until_dead(&locks, ticket).await.attempts_made(), 2);
+    assert!(shop.started().is_empty() && traces.warnings("long_wait").is_empty());
+}
+
+#[distributed_lock(key = "upper", on_conflict = "queue", attempts = 2, retry_if = |_| false, manager = shop)]
+#[distributed_lock(key = "lower", on_conflict = "retry", manager = lower)]
+async fn loses_lower_lock(#[state] shop: &Shop, #[state] lower: &LockManager) -> Result<(), ShopError> {
+    lower.force_release("lower").await?;
+    shop.perform(7, "fenced off", &crate::support::fail()).await.map(drop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_of_lower_lease_is_retried_despite_retry_if() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    let ticket = locks.queue().enqueue(loses_lower_lock(&shop, &locks)).await.unwrap();
+    let _worker = WorkerTask::start(shop.worker(&locks).state(locks.clone()));
+    assert_eq!(until_dead(&locks, ticket).await.attempts_made(), 2);
+}
+
+#[tokio::test]
+async fn outage_of_lower_lock_uses_no_attempt() {
+    let (locks, down) = (
+        LockManager::in_memory(),
+        LockManager::builder().url("redis://127.0.0.1:1"),
+    );
+    let (shop, down) = (Shop::new(&locks), down.outage_timeout(ms(100)).connect_lazy().unwrap());
+    let ticket = locks.queue().enqueue(loses_lower_lock(&shop, &down)).await.unwrap();
+    let _worker = WorkerTask::start(shop.worker(&locks).state(down));
+    eventually("the job is postponed", TIMEOUT, async || {
+        get_job(&locks, ticket).await.last_error().is_some()
+    })
+    .await;
+    assert_eq!(get_job(&locks, ticket).await.attempts_made(), 0);
+}
+
+#[tokio::test]
+async fn waiting_for_job_of_held_key_is_reentry() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let body = async {
+            let child = ship(&shop, 7, "child".into(), Action::Succeed);
+            locks.queue().wait(locks.queue().enqueue(child).await?).await
+        };
+        let error = promptly("the wait", locks.lock(key(7)).run(body))
+            .await
+            .unwrap()
+            .unwrap_err();
+        assert!(error.is_reentered(), "{error}");
+    })
+    .await;
+}
+
+#[distributed_lock(key = "parent:<id>", on_conflict = "queue", manager = shop)]
+async fn parent(#[state] shop: &Shop, id: u64) -> Result<(), LockError> {
+    let (queue, child) = (shop.as_ref().queue(), ship(shop, id, "child".into(), Action::Succeed));
+    queue
+        .wait(queue.enqueue(child).delay(ms(600_000)).await?)
+        .await
+        .map(drop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_warns_when_all_slots_wait_for_jobs() {
+    let traces = Traces::default();
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    let _worker = WorkerTask::start(shop.worker(&locks).concurrency(2));
+    for (id, warnings) in [(1, 0), (2, 1)] {
+        locks.queue().enqueue(parent(&shop, id)).await.unwrap();
+        sleep(ms(61_000)).await;
+        assert_eq!(traces.warnings("lock_runtime::waiting_slots").len(), warnings);
+    }
+}
