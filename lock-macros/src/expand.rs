@@ -244,14 +244,18 @@ fn compensate(private: &Private<'_>, compensation: &Compensation, item: &Item) -
     };
     let compensate = &compensation.call;
     let run = quote_spanned!(compensation.span.resolved_at(mixed_site())=> .await);
+    // If this block's span included the call, coverage would report the attribute as not run.
+    let future = quote_spanned! {output_span(item).resolved_at(mixed_site())=>
+        async move {
+            let __output: #ty = #compensate #run;
+            __output
+        }
+    };
     quote_spanned! {mixed_site()=>
         if let ::core::option::Option::Some(#lost) = #private::Call::lost_reason(&__call) {
             #take
             #bind
-            let __compensation = ::core::pin::pin!(async move {
-                let __output: #ty = #compensate #run;
-                __output
-            });
+            let __compensation = ::core::pin::pin!(#future);
             return #private::Call::compensate(&mut __call, __compensation).await;
         }
     }
