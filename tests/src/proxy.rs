@@ -240,6 +240,19 @@ impl Proxy {
             .count()
     }
 
+    /// The number of Redis commands or PostgreSQL statements so far, also within pipelines.
+    pub fn commands(&self) -> usize {
+        const SYNC: &[u8] = b"S\0\0\0\x04";
+        let requests = self.shared.requests.lock().unwrap();
+        assert!(requests.is_complete(), "too many requests to count");
+        let count = |read: &Vec<u8>| {
+            let lines = read.split(|byte| *byte == b'\n');
+            let arrays = lines.filter(|line| matches!(line, [b'*', b'1'..=b'9', .., b'\r']));
+            arrays.count() + read.windows(SYNC.len()).filter(|bytes| *bytes == SYNC).count()
+        };
+        requests.reads.iter().map(count).sum()
+    }
+
     /// Closes all connections, and waits until they are closed. New ones are still accepted.
     pub fn cut(&self) {
         let cut = std::mem::take(&mut *self.shared.open.lock().unwrap());

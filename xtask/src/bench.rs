@@ -14,8 +14,8 @@ const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
 /// The subcommand for PostgreSQL, and the prefix of its scenarios.
 const POSTGRES: &str = "postgres";
-/// The prefix of the scenarios for jobs, on both Redis and PostgreSQL.
-const JOBS: &str = "jobs";
+/// The prefixes of the scenarios that run on both Redis and PostgreSQL.
+const ON_BOTH: [&str; 2] = ["jobs", "fleet"];
 /// The prefix of the scenarios for SQLite and Kubernetes.
 const STORES: &str = "store";
 /// The scenario that measures the compiler.
@@ -35,7 +35,7 @@ pub(crate) struct Flags {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
-    /// Compare the scenarios `build`, `calls`, `nearby`, `busy` and `jobs`, also on PostgreSQL, with this git revision
+    /// Compare the scenarios `build`, `calls`, `nearby`, `busy`, `jobs` and `fleet` with this git revision
     #[arg(long, value_name = "REV")]
     baseline: Option<String>,
 }
@@ -69,7 +69,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         Some(only) if only.starts_with(POSTGRES) => Vec::new(),
         _ => of_kind(shell, &named, Kind::Redis)?,
     };
-    let postgres = match flags.may_select(POSTGRES) || flags.may_select(JOBS) {
+    let postgres = match flags.may_select(POSTGRES) || ON_BOTH.iter().any(|prefix| flags.may_select(prefix)) {
         true => {
             packages::missing(shell, packages::PGBOUNCER).provide(shell)?;
             of_kind(shell, &named, Kind::Postgres)?

@@ -16,7 +16,9 @@ use crate::bench::{Bench, float};
 
 use crate::worker::Worker;
 
-pub(crate) use self::protocol::{Call, Hold, JobPlan, JobWork, Measurement, Mode, Patience, Plan};
+pub(crate) use self::protocol::{
+    Call, FleetPlan, FleetWork, Hold, JobPlan, JobWork, Measurement, Mode, Patience, Plan,
+};
 
 pub(crate) const BASELINE: &str = "baseline";
 pub(crate) const BY_HAND: &str = "hand-written";

@@ -28,7 +28,7 @@ pub(crate) struct Options {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) rtt: Option<Duration>,
-    /// Compare the scenarios `calls`, `busy` and `jobs` with this git revision
+    /// Compare the scenarios `calls`, `busy`, `jobs` and `fleet` with this git revision
     #[arg(long, value_name = "REV", requires = "baseline_root")]
     pub(crate) baseline: Option<String>,
     /// Where xtask has unpacked that revision

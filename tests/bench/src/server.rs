@@ -25,6 +25,11 @@ impl Server {
         times.map(|(_, seconds)| Ok(seconds.parse::<f64>()?)).sum()
     }
 
+    /// Returns the number of commands that the proxy has forwarded, if there is one.
+    pub(crate) fn commands(&self) -> Option<usize> {
+        self.proxy.as_ref().map(Proxy::commands)
+    }
+
     pub(crate) fn url(&self) -> String {
         self.proxy.as_ref().map_or_else(|| self.redis.url(), Proxy::url)
     }

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Result, ensure};
 use lock_test_postgres::PostgresServer;
 use lock_tests::{Proxy, RedisServer};
 use tokio_postgres::NoTls;
@@ -65,7 +65,7 @@ impl Server {
     }
 }
 
-fn new_postgres() -> PostgresServer {
+pub(super) fn new_postgres() -> PostgresServer {
     let mut server = PostgresServer::start();
     server.set("fsync", "on");
     server
@@ -121,15 +121,18 @@ fn idle(bench: &Bench, backend: &str) -> Result<()> {
 }
 
 /// Returns the CPU time of the clients' sessions, in nanoseconds. `sessions` remembers those that have ended.
-fn cpu_time(server: &PostgresServer, sessions: &mut HashMap<String, u64>) -> Result<u64> {
+pub(super) fn cpu_time(server: &PostgresServer, sessions: &mut HashMap<String, u64>) -> Result<u64> {
     for pid in server
         .sql("SELECT pid FROM pg_stat_activity WHERE usename = 'shop'")
         .lines()
     {
         let path = format!("/proc/{pid}/schedstat");
-        let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}; use Linux"))?;
-        sessions.insert(pid.to_owned(), text.split(' ').next().unwrap_or_default().parse()?);
+        // The session may just have ended.
+        if let Ok(text) = std::fs::read_to_string(&path) {
+            sessions.insert(pid.to_owned(), text.split(' ').next().unwrap_or_default().parse()?);
+        }
     }
+    ensure!(!sessions.is_empty(), "cannot read /proc/PID/schedstat; use Linux");
     Ok(sessions.values().sum())
 }
 
@@ -161,7 +164,7 @@ fn held_keys(bench: &Bench, backend: &str, new_server: fn() -> Server) -> Result
 }
 
 /// Runs one round, because the runs are long. A table has one ratio, so a scenario may need several `tables`.
-fn compare(
+pub(super) fn compare(
     bench: &Bench,
     mut scenario: Scenario,
     tables: &[&[(&'static str, &'static str)]],

@@ -2,6 +2,7 @@
 
 mod busy;
 mod calls;
+mod fleet;
 mod jobs;
 mod memory;
 mod nearby;
@@ -17,6 +18,7 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
     nearby::run(bench)?;
     busy::redis(bench)?;
     jobs::redis(bench)?;
+    fleet::redis(bench)?;
     memory::run(bench)
 }
 
@@ -25,5 +27,6 @@ pub(crate) fn postgres(bench: &Bench) -> Result<()> {
     calls::postgres(bench, major)?;
     payment::run(bench, major)?;
     busy::postgres(bench, major)?;
-    jobs::postgres(bench, major)
+    jobs::postgres(bench, major)?;
+    fleet::postgres(bench)
 }

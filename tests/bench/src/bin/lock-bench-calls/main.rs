@@ -3,6 +3,7 @@
 
 mod busy;
 mod closed_loop;
+mod fleet;
 mod jobs;
 mod protocol;
 
@@ -15,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use self::closed_loop::{WARM_UP, read_line, summarize, wait_for_driver};
-use self::protocol::{Call, JobPlan, Measurement, Mode, Plan};
+use self::protocol::{Call, FleetPlan, JobPlan, Measurement, Mode, Plan};
 
 const JOB_KEYS: u64 = 300;
 /// Enough jobs that the queue lasts for a whole round at a round-trip time of 20 ms.
@@ -88,6 +89,9 @@ async fn run() -> Result<()> {
         let times = jobs::run(&plan).await?;
         println!("{}", serde_json::to_string(&times)?);
         return Ok(());
+    }
+    if let Ok(plan) = serde_json::from_str::<FleetPlan>(&input) {
+        return fleet::run(&plan).await;
     }
     let plan: Plan = serde_json::from_str(&input).context("a plan")?;
     let locks = LockManager::builder()

@@ -122,3 +122,25 @@ pub(crate) enum JobWork {
     /// and `at_least` has passed. Then measures the time from the first release to the last job.
     HeldKeys { at_least: Duration },
 }
+
+/// The input for the scenarios `fleet-*`. The program is ready before its work, and again after it.
+/// The output is the number of seconds, jobs, ticks or holds.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FleetPlan {
+    pub(crate) url: String,
+    pub(crate) replicas: u32,
+    pub(crate) work: FleetWork,
+    pub(crate) time: Duration,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FleetWork {
+    /// Each replica has a worker, an election and ten schedules.
+    Idle,
+    /// Each replica has a worker, and one job runs at a time.
+    Job,
+    /// Each replica has a schedule, whose tick runs for 2 s.
+    Tick,
+    /// Each replica keeps calling for one key, which it holds for 20 ms.
+    Hold,
+}
