@@ -546,7 +546,8 @@ impl LockError {
 
     /// Returns who held the lock at the call's last attempt, including the owner label and the
     /// remaining ttl. Returns `None` if the error is not a [conflict](Self::is_conflict), or the
-    /// backend did not report the holder.
+    /// backend did not report the holder. Of up to eight holders it is the oldest, and of more any
+    /// one.
     ///
     /// ```
     /// # async fn example(error: lock_runtime::LockError) -> Result<(), Box<dyn std::error::Error>> {

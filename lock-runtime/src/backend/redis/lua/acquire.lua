@@ -16,12 +16,13 @@ local stream, result_key = unpack(KEYS, 3 * count + 1)
 
 local locks = {}
 for i = 1, count do
-  local lock = read_lock(KEYS[3 * i - 2], KEYS[3 * i - 1], KEYS[3 * i], stream)
+  local lock = read_lock(KEYS[3 * i - 2], KEYS[3 * i - 1], KEYS[3 * i], stream, waiter and claim.token)
   if lock.error then
     return lock.error
   end
   local own = entry_of(lock, claim)
-  if waiter and not own then
+  -- Nothing was granted to a claim before its first request for a position.
+  if waiter and not own and waiter[5] ~= '1' then
     adopt_grant(lock, claim)
   end
   locks[i], arrival = lock, arrival or own and own.since
@@ -46,7 +47,7 @@ local function blocker(lock)
   local first_end = is_compatible(claim.mode, lock.mode)
     and redis.call('ZRANGE', lock.holders, '0', '0', 'WITHSCORES')[2]
   left = first_end and math.min(left, first_end - now()) or left
-  return oldest_holder(lock.value, lock.holders, lock.mode and now()), left
+  return oldest_holder(lock.value, lock.holders, lock.mode and now(), 8), left
 end
 
 local refusal = {'refused', waiter and claim.since or 0}

@@ -26,14 +26,16 @@ local function end_with_last(lock, holders, now)
   return last
 end
 
--- Returns the value of the oldest live holder. `held` is the lock's value.
-local function oldest_holder(held, holders, now)
+-- Returns the value of the oldest live holder. `held` is the lock's value. With `limit`, it reads
+-- only that many holders, and the expired ones must have been removed.
+local function oldest_holder(held, holders, now, limit)
   if not holders or not mode_of(held)
     or (tonumber(redis.pcall('ZSCORE', holders, held)) or 0) > now
   then
     return held
   end
-  local values = redis.pcall('ZRANGEBYSCORE', holders, now, '+inf')
+  local values = limit and redis.call('ZRANGE', holders, '0', limit - 1)
+    or redis.pcall('ZRANGEBYSCORE', holders, now, '+inf')
   local first, first_since = held, math.huge
   for i = 1, #values do
     -- Read the holder's start time from the end of its value. Matching against the whole value

@@ -16,8 +16,9 @@ local function release(keys, args)
   local stay_ms, kind = tonumber(args[2]), args[3]
 
   claim.mode = kind ~= 'force' and claim.mode
-  leave(lock, claim)
-  adopt_grant(lock, claim)
+  if not leave(lock, claim) then
+    adopt_grant(lock, claim)
+  end
   local holds = is_holder(lock, claim)
   if lock.error then
     return lock.error

@@ -40,8 +40,9 @@ local function claim_of(value)
 end
 
 -- Reads a lock, and removes its expired holders and entries. The result's `value` is false if the
--- lock has no holder, and `error` is set if it cannot be read.
-local function read_lock(name, queue, holders, stream)
+-- lock has no holder, and `error` is set if it cannot be read. If the token `poller` waits behind
+-- an exclusive holder, the other entries cannot matter, and are left out.
+local function read_lock(name, queue, holders, stream, poller)
   local lock = {name = name, queue = queue, holders = holders, stream = stream, count = 0}
   local held = redis.pcall('GET', name)
   lock.error = has_failed(held) and held
@@ -55,7 +56,16 @@ local function read_lock(name, queue, holders, stream)
     end
     lock.count = redis.call('ZCARD', holders)
   end
-  local members = redis.pcall('ZRANGE', queue, '0', '-1', 'WITHSCORES')
+  local rank
+  if poller and lock.value and not lock.mode and token_of(held) ~= poller then
+    for index, member in ipairs(redis.pcall('ZRANGE', queue, '0', '-1')) do
+      if string.sub(member, 1, #poller) == poller then
+        rank, lock.last_end = index - 1, now() + redis.call('PTTL', queue)
+        break
+      end
+    end
+  end
+  local members = redis.pcall('ZRANGE', queue, rank or '0', rank or '-1', 'WITHSCORES')
   lock.entries, lock.has_queue = {}, not has_failed(members)
   for i = 1, #members, 2 do
     local value, valid_until, grant_ms, fences, request_number, channel =
@@ -141,7 +151,7 @@ local function join(lock, claim, waiter)
   entry.grant_ms, entry.fences = waiter[2], waiter[3]
   entry.request_number, entry.channel = waiter[5], waiter[6]
   entry.text = claim.value .. '\n' .. string.format('%.0f ', entry.valid_until) .. table.concat(waiter, ' ', 2)
-  local index, last_end = 1, entry.valid_until
+  local index, last_end = 1, math.max(entry.valid_until, lock.last_end or 0)
   for _, other in ipairs(lock.entries) do
     index = index + (other.since <= entry.since and 1 or 0)
     last_end = math.max(last_end, other.valid_until)
@@ -212,12 +222,15 @@ local function adopt_grant(lock, claim)
   if not claim.mode or not lock.mode or is_holder(lock, claim) then
     return
   end
-  local holders = redis.call('ZRANGE', lock.holders, '0', '-1', 'WITHSCORES')
-  for i = 1, #holders, 2 do
-    if string.sub(holders[i], 1, #claim.token) == claim.token then
-      redis.call('ZREM', lock.holders, holders[i])
-      redis.call('ZADD', lock.holders, holders[i + 1], claim.value)
-      end_with_last(lock.name, lock.holders, (now()))
+  -- A grant is short, so it is usually among the first to expire.
+  for from = 0, lock.count - 1, 16 do
+    local holders = redis.call('ZRANGE', lock.holders, from, from + 15, 'WITHSCORES')
+    for i = 1, #holders, 2 do
+      if string.sub(holders[i], 1, #claim.token) == claim.token then
+        redis.call('ZREM', lock.holders, holders[i])
+        redis.call('ZADD', lock.holders, holders[i + 1], claim.value)
+        return end_with_last(lock.name, lock.holders, (now()))
+      end
     end
   end
 end
