@@ -89,6 +89,7 @@ mod tests {
     fn status(is_leader: bool, hold_at_least: Option<u64>, held_for: u64, remaining: u64, holders: u64) -> Status {
         let seconds = Duration::from_secs;
         let long_hold = LongHold {
+            is_tick: false,
             is_leader,
             hold_at_least: hold_at_least.map(seconds),
             ttl: seconds(30),

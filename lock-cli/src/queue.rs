@@ -50,10 +50,10 @@ pub(crate) struct Overview {
 }
 
 impl Overview {
-    pub(crate) async fn read(server: &Server) -> Result<Self, CliError> {
+    pub(crate) async fn read(server: &Server, namespaces: BTreeSet<String>) -> Result<Self, CliError> {
         let mut all = Self::default();
         let order = |job: &Job| (job.last_error().is_none(), job.stored_at(), job.ticket());
-        for name in server.namespaces().await? {
+        for name in namespaces {
             let locks = server.in_namespace(&name)?;
             let (queue, mut jobs) = (locks.queue(), BTreeMap::new());
             let counts = queue.counts().await?;
@@ -121,7 +121,7 @@ pub(crate) async fn search(queue: &Queue, state: JobState, mut visit: impl FnMut
 }
 
 pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliError> {
-    let jobs = Overview::read(server).await?;
+    let jobs = Overview::read(server, server.namespaces().await?).await?;
     let (counts, scheduled, dead) = (&jobs.counts, &jobs.scheduled, &jobs.dead);
     if as_json {
         let counts = jobs.counts_json();

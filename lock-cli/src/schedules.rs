@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use lock_runtime::LockError;
-use lock_runtime::admin::{self, LastSuccess, Schedule};
+use lock_runtime::admin::{self, LastSuccess, Schedule, Search};
 use serde_json::{Value, json};
 
 use crate::output::{Table, age, date, duration, print_line, printable, report, timestamp};
-use crate::server::{Candidate, Server};
+use crate::server::{Candidate, Found, Server};
 use crate::{CliError, Exit};
 
 const SCHEDULES_PER_READ: usize = 100;
@@ -118,9 +118,9 @@ impl Scheduled {
 }
 
 /// Returns all periodic jobs, those with a problem first.
-pub(crate) async fn all(server: &Server) -> Result<Vec<Scheduled>, CliError> {
+pub(crate) async fn all(server: &Server, found: Found) -> Result<Vec<Scheduled>, CliError> {
     let mut all = Vec::new();
-    for candidates in server.scheduled_keys().await?.chunks(SCHEDULES_PER_READ) {
+    for candidates in server.scheduled_keys(found)?.chunks(SCHEDULES_PER_READ) {
         let read = try_join_all(candidates.iter().map(Scheduled::read)).await?;
         all.extend(read.into_iter().flatten());
     }
@@ -129,7 +129,7 @@ pub(crate) async fn all(server: &Server) -> Result<Vec<Scheduled>, CliError> {
 }
 
 pub(crate) async fn list(server: &Server, as_json: bool) -> Result<Exit, CliError> {
-    let all = all(server).await?;
+    let all = all(server, server.find_all(Search::Schedules).await?).await?;
     if as_json {
         all.iter().try_for_each(|scheduled| print_line(scheduled.json()))?;
     } else if all.is_empty() {

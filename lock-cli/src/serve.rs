@@ -35,7 +35,7 @@ use crate::output::print_line;
 use crate::queue::{Overview, Unfinished, dead_letter_json, scheduled_json};
 use crate::schedules::{self, Scheduled};
 use crate::server::Server;
-use crate::watch::oldest;
+use crate::watch::Oldest;
 use crate::{CliError, Exit, show};
 
 const PAGE: &str = include_str!("page.html");
@@ -163,8 +163,10 @@ impl Site {
     }
 
     async fn read(&self) -> Result<Value, CliError> {
-        let (locks, count) = oldest(&self.server, "", MOST_LOCKS).await?;
-        let jobs = match Overview::read(&self.server).await {
+        let mut oldest = Oldest::new(MOST_LOCKS);
+        let found = self.server.scan("", oldest.visitor()).await?;
+        let (locks, count) = oldest.finish();
+        let jobs = match Overview::read(&self.server, found.namespaces.clone()).await {
             Err(CliError::Lock(LockError::Unsupported { .. })) => Overview::default(),
             jobs => jobs?,
         };
@@ -182,7 +184,7 @@ impl Site {
             "jobs": Value::from_iter(jobs.unfinished.iter().map(Unfinished::json)),
             "scheduled_jobs": Value::from_iter(jobs.scheduled.iter().map(|(name, job)| scheduled_json(name, job))),
             "dead_letters": Value::from_iter(dead_letters),
-            "schedules": Value::from_iter(schedules::all(&self.server).await?.iter().map(Scheduled::json)),
+            "schedules": Value::from_iter(schedules::all(&self.server, found).await?.iter().map(Scheduled::json)),
         }))
     }
 

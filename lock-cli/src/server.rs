@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 use std::{env, fmt};
 
 use clap::Args;
-use futures_util::stream::TryStreamExt;
-use lock_runtime::admin::{self, Namespaces, RESERVED_PREFIX, Search};
+use futures_util::stream::{BoxStream, TryStreamExt};
+use lock_runtime::admin::{self, Namespaces, RESERVED_PREFIX, Search, SearchPage};
 use lock_runtime::{Key, LockError, LockManager, LockManagerBuilder};
 
 use crate::holders::Held;
@@ -18,6 +19,8 @@ const DEFAULT_NAMESPACE: &str = "lock:";
 /// servers have fewer keys.
 const FIRST_KEYS: usize = 10_000;
 const LOCKS_PER_READ: usize = 500;
+/// A scan reports its progress after this many keys, or after this time.
+const PROGRESS_INTERVAL: (u64, Duration) = (500_000, Duration::from_secs(2));
 /// How long `run` looks for a namespace that the user may have meant.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -41,6 +44,16 @@ pub(crate) struct Server {
     pub(crate) named: Option<String>,
     /// The manager for the specified namespace, or for the default one.
     first: LockManager,
+    /// Only the first scan reports its progress, because `watch` and `serve` keep scanning.
+    has_scanned: AtomicBool,
+}
+
+/// What a scan has found, apart from locks.
+#[derive(Default)]
+pub(crate) struct Found {
+    pub(crate) namespaces: BTreeSet<String>,
+    /// The full names of the locks of periodic jobs.
+    schedules: BTreeSet<String>,
 }
 
 impl ServerArgs {
@@ -50,7 +63,12 @@ impl ServerArgs {
         let url = redacted_url::of(&self.url()?, variable);
         let default = self.is_mysql().then(|| DEFAULT_NAMESPACE.to_owned());
         let named = self.namespace().or(default);
-        let server = Server { url, named, first };
+        let server = Server {
+            url,
+            named,
+            first,
+            has_scanned: AtomicBool::new(false),
+        };
         if !self.is_mysql() {
             server.check_namespace().await?;
         }
@@ -132,7 +150,10 @@ impl Server {
         let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
             return Ok(());
         };
-        let found = self.find_namespaces().await?;
+        if self.all()?.has_fences(named).await.unwrap_or(false) {
+            return Ok(());
+        }
+        let found = self.find_all(Search::Namespaces).await?.namespaces;
         match found.iter().find(|name| name.starts_with(named)) {
             Some(similar) if !found.contains(named) => Err(CliError::Usage(format!(
                 "there is no namespace {named:?} on the server; did you mean {similar:?}?"
@@ -141,13 +162,32 @@ impl Server {
         }
     }
 
-    async fn find_namespaces(&self) -> Result<BTreeSet<String>, CliError> {
-        let mut names = self.all()?.search(Search::Namespaces);
-        let mut found = BTreeSet::new();
-        while let Some(page) = names.try_next().await? {
-            found.extend(page.namespaces);
+    pub(crate) async fn find_all(&self, wanted: Search<'_>) -> Result<Found, CliError> {
+        let (mut pages, mut found) = (self.search(wanted)?, Found::default());
+        while let Some(page) = pages.try_next().await? {
+            found.namespaces.extend(page.namespaces);
+            found.schedules.extend(page.schedules);
         }
         Ok(found)
+    }
+
+    fn search(&self, wanted: Search<'_>) -> Result<BoxStream<'static, Result<SearchPage, LockError>>, CliError> {
+        let is_first = !self.has_scanned.swap(true, Ordering::Relaxed);
+        let mut hint = match wanted {
+            _ if self.named.is_some() => "",
+            Search::Namespaces => "; pass `--namespace` to skip this search for namespaces",
+            Search::Everything(_) => "; `--namespace` makes this faster",
+            Search::Schedules => "",
+        };
+        let (mut scanned, mut reported) = (0, (0, Instant::now()));
+        Ok(Box::pin(self.all()?.search(wanted).inspect_ok(move |page| {
+            scanned += page.scanned;
+            let is_due = scanned >= reported.0 + PROGRESS_INTERVAL.0 || reported.1.elapsed() >= PROGRESS_INTERVAL.1;
+            if is_first && is_due && scanned > FIRST_KEYS as u64 {
+                eprintln!("scanned about {scanned} keys so far{}", std::mem::take(&mut hint));
+                reported = (scanned, Instant::now());
+            }
+        })))
     }
 
     fn all(&self) -> Result<Namespaces, CliError> {
@@ -158,7 +198,7 @@ impl Server {
     pub(crate) async fn namespaces(&self) -> Result<BTreeSet<String>, CliError> {
         match &self.named {
             Some(named) => Ok(BTreeSet::from([named.clone()])),
-            None => self.find_namespaces().await,
+            None => Ok(self.find_all(Search::Namespaces).await?.namespaces),
         }
     }
 
@@ -170,9 +210,6 @@ impl Server {
     }
 
     /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`.
-    ///
-    /// Nested namespaces can be misreported on large servers. If the first `FIRST_KEYS` keys reveal
-    /// `a:` but not `a:b:`, the locks of `a:b:` are reported under `a:`.
     pub(crate) async fn visit_held(
         &self,
         prefix: &str,
@@ -188,39 +225,58 @@ impl Server {
             }
             return Ok(());
         }
+        self.scan(prefix, visit).await.map(drop)
+    }
+
+    /// Like [`visit_held`](Self::visit_held), and also returns what else that scan has found.
+    ///
+    /// Nested namespaces can be misreported on large servers. If the first `FIRST_KEYS` keys reveal
+    /// `a:` but not `a:b:`, the locks of `a:b:` are reported under `a:`.
+    pub(crate) async fn scan(
+        &self,
+        prefix: &str,
+        visit: impl FnMut(Held) -> Result<(), CliError>,
+    ) -> Result<Found, CliError> {
         let all = self.all()?;
         let mut locks = AllLocks {
             all: &all,
             prefix,
+            is_named: self.named.is_some(),
             visit,
             failures: BTreeMap::new(),
         };
-        let mut names = all.search(Search::Everything);
-        let (mut found, mut waiting) = (BTreeSet::new(), Vec::new());
-        // `early` holds the namespaces found in the first `FIRST_KEYS` keys. This scan visits only
-        // their locks. A second scan below visits the namespaces that are found later.
-        let mut early: Option<BTreeSet<String>> = None;
-        while let Some(page) = names.try_next().await? {
-            found.extend(page.namespaces);
-            waiting.extend(page.names);
-            if early.is_some() || waiting.len() >= FIRST_KEYS {
-                let early = early.get_or_insert_with(|| with_default(&found));
-                locks.visit(std::mem::take(&mut waiting), early).await?;
+        let mut pages = self.search(Search::Everything(self.named.as_deref().unwrap_or_default()))?;
+        let mut found = Found::default();
+        found.namespaces.extend(self.named.clone());
+        // A name waits until the end unless its namespace is known, because a later page may
+        // reveal it.
+        let (mut waiting, mut count) = (Vec::new(), 0);
+        while let Some(mut page) = pages.try_next().await? {
+            found
+                .namespaces
+                .extend(page.namespaces.into_iter().filter(|_| self.named.is_none()));
+            found.schedules.extend(page.schedules);
+            let was_early = count < FIRST_KEYS;
+            count += page.names.len();
+            if was_early {
+                page.names.append(&mut waiting);
             }
+            page.names.retain(|name| name.contains(prefix));
+            let known = self.with_default(&found.namespaces);
+            waiting.extend(
+                page.names
+                    .extract_if(.., |name| count < FIRST_KEYS || namespace_of(name, &known).is_none()),
+            );
+            locks.visit(page.names, &known).await?;
         }
-        let early = early.unwrap_or_else(|| with_default(&found));
-        locks.visit(waiting, &early).await?;
-        if !found.is_subset(&early) {
-            let mut names = all.search(Search::Everything);
-            while let Some(mut page) = names.try_next().await? {
-                page.names.retain(|name| namespace_of(name, &early).is_none());
-                locks.visit(page.names, &found).await?;
-            }
-        }
+        locks.visit(waiting, &self.with_default(&found.namespaces)).await?;
         // Ignore errors in namespaces that the scan did not find. The default namespace is always
         // tried, and the database user may have no permission for it.
-        let failure = found.iter().find_map(|namespace| locks.failures.remove(namespace));
-        failure.map_or(Ok(()), |error| Err(error.into()))
+        let failure = found
+            .namespaces
+            .iter()
+            .find_map(|namespace| locks.failures.remove(namespace));
+        failure.map_or(Ok(found), |error| Err(error.into()))
     }
 
     /// Returns the holders of `key`, at most one per namespace. The key may include the namespace
@@ -244,21 +300,22 @@ impl Server {
     /// full name if it already starts with a namespace.
     pub(crate) async fn candidates(&self, key: &str) -> Result<Vec<Candidate>, CliError> {
         let used = self.namespaces().await?;
-        let namespaces = match self.named {
-            Some(_) => used.clone(),
-            None => with_default(&used),
-        };
+        let namespaces = self.with_default(&used);
         let with_namespace = namespaces.iter().map(|namespace| [namespace, key].concat());
         self.resolve(with_namespace.chain([key.to_owned()]).collect(), &namespaces, &used)
     }
 
-    /// Returns the keys of all periodic jobs.
-    pub(crate) async fn scheduled_keys(&self) -> Result<Vec<Candidate>, CliError> {
-        let pages: Vec<_> = self.all()?.search(Search::Schedules).try_collect().await?;
-        let found = pages.iter().flat_map(|page| page.namespaces.clone());
-        let namespaces = found.chain(self.named.clone()).collect();
-        let names = pages.into_iter().flat_map(|page| page.names).collect();
-        let mut keys = self.resolve(names, &namespaces, &namespaces)?;
+    /// Adds the default namespace, unless the operator has named one. The scan cannot find a
+    /// namespace that only other lock libraries use, because they write no fencing tokens.
+    fn with_default(&self, found: &BTreeSet<String>) -> BTreeSet<String> {
+        let default = self.named.is_none().then(|| DEFAULT_NAMESPACE.to_owned());
+        found.iter().cloned().chain(default).collect()
+    }
+
+    /// Returns the keys of the periodic jobs that a scan has found.
+    pub(crate) fn scheduled_keys(&self, mut found: Found) -> Result<Vec<Candidate>, CliError> {
+        found.namespaces.extend(self.named.clone());
+        let mut keys = self.resolve(found.schedules, &found.namespaces, &found.namespaces)?;
         keys.retain(|key| self.named.as_ref().is_none_or(|named| *named == key.namespace));
         Ok(keys)
     }
@@ -304,6 +361,7 @@ pub(crate) struct Candidate {
 struct AllLocks<'a, V> {
     all: &'a Namespaces,
     prefix: &'a str,
+    is_named: bool,
     visit: V,
     /// The first error of each namespace. The other namespaces are still visited.
     failures: BTreeMap<String, LockError>,
@@ -329,7 +387,8 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
                 match self.all.holders(namespace, names).await {
                     Ok(held) => {
                         let held = held.into_iter().map(|held| Held::new(namespace, held));
-                        held.filter(|held| held.is_lock(false)).try_for_each(&mut self.visit)?;
+                        held.filter(|held| held.is_lock(self.is_named))
+                            .try_for_each(&mut self.visit)?;
                     }
                     Err(failure) => drop(self.failures.insert(namespace.to_owned(), failure)),
                 }
@@ -337,13 +396,6 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
         }
         Ok(())
     }
-}
-
-/// Returns `found` plus the default namespace. The scan cannot find a namespace that only other
-/// lock libraries use, because they write no fencing tokens.
-fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
-    let default = [DEFAULT_NAMESPACE.to_owned()];
-    found.iter().cloned().chain(default).collect()
 }
 
 /// Returns the namespace that is a prefix of `name`. If several are, returns the longest.

@@ -1,6 +1,6 @@
 //! The `watch` command: a live view of the longest-held locks.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::holders::{Held, TITLES, sort};
 use crate::output::{Table, print_line, terminal_lines};
@@ -17,34 +17,57 @@ pub(crate) async fn run(server: &Server, prefix: &str, as_json: bool) -> Result<
             "`watch` needs a terminal and does not support `--json`; in scripts and pipes, use `list` instead";
         return Err(CliError::Usage(instead.to_owned()));
     }
-    let mut interval = tokio::time::interval(INTERVAL);
-    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        interval.tick().await;
+        let began = Instant::now();
         // Reserve lines for the header, the blank line, the count and the cursor.
         let most = terminal_lines().unwrap_or_default().saturating_sub(4);
-        let (oldest, count) = oldest(server, prefix, most).await?;
+        let mut oldest = Oldest::new(most);
+        server.visit_held(prefix, oldest.visitor()).await?;
+        let (oldest, count) = oldest.finish();
         print_line(CLEAR)?;
         Table::new(TITLES).print(oldest.iter().map(Held::row))?;
         print_line(format!("\nheld: {count}"))?;
+        // Let a large server rest between two scans.
+        tokio::time::sleep(INTERVAL.max(began.elapsed() * 3)).await;
     }
 }
 
-/// Returns up to `most` locks, longest-held first, and the total number of held locks.
-pub(crate) async fn oldest(server: &Server, prefix: &str, most: usize) -> Result<(Vec<Held>, usize), CliError> {
-    let (mut oldest, mut count) = (Vec::new(), 0);
-    let visited = server.visit_held(prefix, |held| {
-        count += 1;
-        oldest.push(held);
-        // Trim the list periodically, because there may be millions of locks.
-        if oldest.len() > 2 * most + 1_000 {
-            sort(&mut oldest);
-            oldest.truncate(most);
+/// Collects the longest-held locks of a scan.
+pub(crate) struct Oldest {
+    most: usize,
+    locks: Vec<Held>,
+    count: usize,
+}
+
+impl Oldest {
+    pub(crate) fn new(most: usize) -> Self {
+        Self {
+            most,
+            locks: Vec::new(),
+            count: 0,
         }
-        Ok(())
-    });
-    visited.await?;
-    sort(&mut oldest);
-    oldest.truncate(most);
-    Ok((oldest, count))
+    }
+
+    pub(crate) fn visitor(&mut self) -> impl FnMut(Held) -> Result<(), CliError> {
+        |held| {
+            self.count += 1;
+            self.locks.push(held);
+            // There may be millions of locks.
+            if self.locks.len() > 2 * self.most + 1_000 {
+                self.trim();
+            }
+            Ok(())
+        }
+    }
+
+    /// Returns up to `most` locks, longest-held first, and the total number of held locks.
+    pub(crate) fn finish(mut self) -> (Vec<Held>, usize) {
+        self.trim();
+        (self.locks, self.count)
+    }
+
+    fn trim(&mut self) {
+        sort(&mut self.locks);
+        self.locks.truncate(self.most);
+    }
 }

@@ -48,7 +48,7 @@ impl Namespaces {
     }
 
     /// Scans the server, page by page.
-    pub fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, LockError>> {
+    pub fn search(&self, wanted: Search<'_>) -> BoxStream<'static, Result<SearchPage, LockError>> {
         self.all.search(wanted).map_err(unavailable).boxed()
     }
 

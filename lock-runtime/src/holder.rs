@@ -167,23 +167,26 @@ pub struct WaitingProcess {
 pub struct LongHold {
     /// True for `lead` and `campaign`.
     pub is_leader: bool,
+    /// True for `every` and `cron`, which announce the end of their runs.
+    pub is_tick: bool,
     /// The option `hold_at_least`.
     pub hold_at_least: Option<Duration>,
-    /// The ttl of the lease, or zero if neither of the other fields is set.
+    /// The ttl of the lease, or zero if none of the other fields is set.
     pub ttl: Duration,
 }
 
 impl LongHold {
     /// Returns the suffix for the function name in the lock's value, such as
-    /// ` [leader ttl_ms=30000]`. Returns `None` unless the call is a leader or has `hold_at_least`.
+    /// ` [leader ttl_ms=30000]`. Returns `None` for an ordinary call.
     #[inline]
     pub(crate) fn label(self) -> Option<Arc<String>> {
-        (self.is_leader || self.hold_at_least.is_some()).then(|| {
+        (self.is_leader || self.is_tick || self.hold_at_least.is_some()).then(|| {
             let leader = if self.is_leader { "leader " } else { "" };
+            let tick = if self.is_tick { "tick " } else { "" };
             let hold_at_least = self
                 .hold_at_least
                 .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time)));
-            format!(" [{leader}{hold_at_least}ttl_ms={}]", millis(self.ttl)).into()
+            format!(" [{leader}{tick}{hold_at_least}ttl_ms={}]", millis(self.ttl)).into()
         })
     }
 
@@ -197,6 +200,7 @@ impl LongHold {
         };
         let long_hold = Self {
             is_leader: label.split(' ').any(|word| word == "leader"),
+            is_tick: label.split(' ').any(|word| word == "tick"),
             hold_at_least: time("hold_at_least_ms="),
             ttl: time("ttl_ms=")?,
         };

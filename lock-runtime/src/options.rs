@@ -20,7 +20,9 @@ pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(10);
 /// stays held for one ttl.
 const DEFAULT_WAIT_AFTER_TTL: Duration = Duration::from_secs(5);
 /// The shortest and the longest delay between two attempts, unless the call sets a backoff.
-const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+pub(crate) const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// How often a replica polls while another one leads or runs a tick, if it will be told of the end.
+pub(crate) const STANDBY_INTERVAL: Duration = Duration::from_millis(4_800);
 
 /// Where a call is made, in the order in which a shutdown refuses calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,6 +139,7 @@ pub struct CallOptions {
     pub(crate) permits: Option<u32>,
     pub(crate) stopped_by: StoppedBy,
     is_leader: bool,
+    is_tick: bool,
     pub(crate) compensates: bool,
 }
 
@@ -163,6 +166,7 @@ impl CallOptions {
             permits: None,
             stopped_by: StoppedBy::Caller,
             is_leader: false,
+            is_tick: false,
             compensates: false,
         }
     }
@@ -263,6 +267,7 @@ impl CallOptions {
             return Err(LockError::invalid_option(Some(keys.first()), option, reason));
         }
         (self.on_conflict, self.stopped_by, self.permits) = (OnConflict::Skip, StoppedBy::Library, None);
+        self.is_tick = true;
         Ok(self)
     }
 
@@ -347,6 +352,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) accepts_result: bool,
     /// True if the call has `permits`, even if its one permit is taken as an exclusive lock.
     pub(crate) wants_permit: bool,
+    /// True for the run of a periodic job.
+    pub(crate) is_tick: bool,
     /// True if the backend is in this process. It has no outages, and loses no notification.
     pub(crate) is_in_process: bool,
 }
@@ -438,7 +445,7 @@ impl CallOptions {
 impl ResolvedOptions {
     /// Returns true if the call may poll less often than a position in a wait queue usually needs.
     pub(crate) fn is_patient(&self) -> bool {
-        self.is_in_process || self.job_age.is_some() || (self.lease.is_leader && self.backoff.1 > DEFAULT_BACKOFF.1)
+        self.is_in_process || self.job_age.is_some() || (self.lease.is_leader && self.backoff.1 >= DEFAULT_BACKOFF.1)
     }
 
     /// Validates the options and fills in the manager's defaults.
@@ -505,6 +512,7 @@ impl ResolvedOptions {
             caller: Caller::Outside,
             accepts_result: false,
             wants_permit: options.permits.is_some(),
+            is_tick: options.is_tick,
             is_in_process: false,
         })
     }

@@ -181,12 +181,13 @@ impl LockRequest {
         self
     }
 
-    /// Sets the range of the random delay between the attempts of a waiting request. A notification
-    /// can wake the request earlier. A waiter in a server's wait queue polls at least every 500 ms,
-    /// except with [`lead`](Self::lead) and [`campaign`](Self::campaign). Every waiter also polls
-    /// when the holder's ttl ends.
-    /// On PostgreSQL, a waiter that is notified of every release always uses the longest delay.
-    /// Default: 20 ms to 500 ms.
+    /// Sets the range of the random delay between the attempts of a waiting request. Default: 20 ms
+    /// to 500 ms.
+    ///
+    /// A waiter that will be notified of the release uses the longest delay. In a server's wait
+    /// queue, that is at most 500 ms. [`lead`](Self::lead) and [`campaign`](Self::campaign) have no
+    /// such limit, and by default then poll about every 5 s. Every waiter also polls when the
+    /// holder's ttl ends.
     ///
     /// ```
     /// use std::time::Duration;

@@ -539,3 +539,26 @@ async fn list_succeeds_when_pipe_closes_early() {
     eventually_blocking("it ends", TIMEOUT, || list.ended().is_some());
     assert!(list.ended().unwrap().success());
 }
+
+#[tokio::test]
+async fn list_scans_foreign_keys_once_and_reports_progress() {
+    let server = RedisServer::start();
+    server.cli(&["EVAL", "for n = 1, 520000 do redis.call('SET', n, '') end", "0"]);
+    let mut guards = Vec::new();
+    for number in 0..8 {
+        let builder = lock_runtime::LockManager::builder().url(server.url());
+        let locks = builder.namespace(format!("shop{number}:")).connect().await.unwrap();
+        guards.push(locks.lock("order").acquire().await.unwrap());
+    }
+    let listed = run(&server.url(), &["list", "--json"]);
+    assert_eq!(listed.output.lines().count(), 8, "{listed:?}");
+    assert!(listed.errors.contains("keys so far; `--namespace`"), "{listed:?}");
+    let statistics = server.cli(&["INFO", "commandstats"]);
+    let calls = statistics
+        .split_once("cmdstat_scan:calls=")
+        .unwrap()
+        .1
+        .split(',')
+        .next();
+    assert!(calls.unwrap().parse::<u32>().unwrap() < 600, "{calls:?}");
+}

@@ -524,7 +524,7 @@ impl<'a> AcquireCall<'a> {
             } else {
                 Duration::ZERO
             };
-            let delay = self.polls.delay(&holder, timing, coverage, sleep);
+            let delay = self.polls.delay(&holder, refusal.turns, timing, coverage, sleep);
             self.next_request = timing.replied.plus(delay).min(self.contended.reserves_until());
         }
         Ok(())

@@ -6,8 +6,8 @@ use super::grant::Timing;
 use crate::backend::Coverage;
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
-use crate::holder::{StoredLock, token_of};
-use crate::options::{MAX_DURATION, ResolvedOptions};
+use crate::holder::{StoredLock, since_of, token_of};
+use crate::options::{DEFAULT_BACKOFF, MAX_DURATION, ResolvedOptions, STANDBY_INTERVAL};
 
 /// The longest poll interval of a waiter that is in the server's wait queue, unless it is patient.
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,6 +19,9 @@ pub(super) struct Polls {
     /// The call's option `backoff`. In process, only a notification or an expiry wakes a waiter.
     limits: (Duration, Duration),
     backoff: JitteredBackoff,
+    /// The interval while the waiter will be told of the release. A poll then finds only a lost
+    /// notification.
+    when_told: Duration,
     /// True for a job, while it may poll less often behind one holder.
     slows_down: bool,
     /// The owner token that the last refusal named, and when a refusal first named it.
@@ -32,31 +35,40 @@ impl Polls {
         Self {
             limits,
             backoff: JitteredBackoff::new(limits.0, limits.1),
+            when_told: match options.job_age {
+                Some(_) => never.map_or(MAX_JOB_INTERVAL, |never| never.1),
+                None if options.lease.is_leader && limits == DEFAULT_BACKOFF => STANDBY_INTERVAL,
+                None => limits.1,
+            },
             slows_down: options.job_age.is_some() && !options.is_in_process,
             last_holder: (String::new(), BootInstant::NEVER),
         }
     }
 
-    /// Returns the longest interval after a poll at `now`.
-    fn longest(&self, now: BootInstant, coverage: Option<Coverage>) -> Duration {
-        match coverage {
-            _ if !self.slows_down => self.limits.1,
-            Some(Coverage::All) => MAX_JOB_INTERVAL,
-            // Only a poll may find the release, so add no more than a quarter to the wait.
-            _ => (now.since(self.last_holder.1) / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL),
+    /// Returns the longest interval after a poll at `now`, if only a poll may find the release.
+    fn when_not_told(&self, now: BootInstant) -> Duration {
+        if !self.slows_down {
+            return self.limits.1;
         }
+        // Add no more than a quarter to the wait.
+        (now.since(self.last_holder.1) / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)
     }
 
     /// Returns how much longer than [`MAX_POLL_INTERVAL`] a patient waiter may sleep after a poll.
     pub(super) fn sleep(&self, now: BootInstant, coverage: Coverage) -> Duration {
-        self.longest(now, Some(coverage)).saturating_sub(MAX_POLL_INTERVAL)
+        let longest = match coverage {
+            Coverage::All | Coverage::ThisLibrary => self.when_told,
+            Coverage::OwnProcess => self.when_not_told(now),
+        };
+        longest.saturating_sub(MAX_POLL_INTERVAL)
     }
 
     /// `coverage` is `None` if the waiter has no position on the server. `sleep` is what its
-    /// request has announced.
+    /// request has announced, and `turns` the number of holds before its own.
     pub(super) fn delay(
         &mut self,
         holder: &StoredLock,
+        turns: u32,
         timing: Timing,
         coverage: Option<Coverage>,
         sleep: Duration,
@@ -68,17 +80,19 @@ impl Polls {
             self.last_holder = (token_of(&holder.value).to_owned(), timing.replied);
         }
         let mut delay = match coverage {
-            _ if self.slows_down => self.longest(timing.sent, coverage),
+            Some(Coverage::All) => self.when_told,
+            Some(Coverage::ThisLibrary) if since_of(&holder.value).is_some() => self.when_told,
+            _ if self.slows_down => self.when_not_told(timing.sent),
             None => self.backoff.next(),
             // A poll in flight delays the reaction to a notification, so poll less often.
-            Some(Coverage::All) => self.limits.1,
             Some(Coverage::ThisLibrary) => self.backoff.next().max(self.limits.1.min(timing.latency() * 4)),
-            // The lock is kept for this waiter until it polls, so poll fast while the queue moves.
+            // The lock is kept for this waiter until it polls, so poll fast near the front of a
+            // queue that moves.
             Some(Coverage::OwnProcess) => {
                 if has_moved {
                     self.backoff = JitteredBackoff::new(self.limits.0, self.limits.1);
                 }
-                self.backoff.next()
+                self.backoff.next().saturating_mul(turns + 1).min(self.limits.1)
             }
         };
         if coverage.is_some() {

@@ -27,6 +27,7 @@ use crate::options::{CallOptions, Caller, DEFAULT_TTL};
 /// Longer than every background retry.
 const LONG: Duration = Duration::from_secs(100);
 const BUSY: Acquired = Acquired::Refused(Refusal {
+    turns: 0,
     request_number: None,
     holders: Vec::new(),
     arrival: None,

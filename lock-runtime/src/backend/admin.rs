@@ -47,28 +47,33 @@ pub(crate) trait Admin: Send + Sync {
 /// What a scan of the server looks for.
 #[cfg(feature = "__admin")]
 #[derive(Clone, Copy)]
-pub enum Search {
+pub enum Search<'a> {
     /// Only the namespaces in use.
     Namespaces,
-    /// The namespaces, and the names of locks.
-    Everything,
+    /// The namespaces, locks and periodic jobs, at least those with this prefix.
+    Everything(&'a str),
     /// The names of the locks of periodic jobs, and at least their namespaces.
     Schedules,
 }
 
 /// One page of a scan.
 #[cfg(feature = "__admin")]
+#[derive(Default)]
 pub struct SearchPage {
     /// The namespaces that this page shows to be in use.
     pub namespaces: Vec<String>,
     /// The names of locks that may be held.
     pub names: Vec<String>,
+    /// The names of the locks of periodic jobs.
+    pub schedules: Vec<String>,
+    /// About how many keys the server has scanned for this page, or 0 if it has an index.
+    pub scanned: u64,
 }
 
 /// Access to a backend's locks across namespaces.
 #[cfg(feature = "__admin")]
 pub(crate) trait AllNamespaces: Send + Sync {
-    fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>>;
+    fn search(&self, wanted: Search<'_>) -> BoxStream<'static, BackendResult<SearchPage>>;
 
     /// Returns true if the source of fencing tokens for the lock `name` exists. A backend whose
     /// search for namespaces is cheap need not look.

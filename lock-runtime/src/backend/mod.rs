@@ -106,6 +106,8 @@ pub(crate) struct Refusal {
     pub(crate) arrival: Option<u64>,
     /// The request that a grant will name, if the server does not record every poll.
     pub(crate) request_number: Option<u64>,
+    /// How many holds of other waiters come before the claim's, or 0 if the server does not say.
+    pub(crate) turns: u32,
 }
 
 impl Acquired {

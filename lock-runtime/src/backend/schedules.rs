@@ -25,7 +25,8 @@ pub(crate) trait ScheduleBackend: Send + Sync {
         })
     }
 
-    /// Subscribes to the changes of the records. Returns `None` if only a read finds them all.
+    /// Subscribes to the writes that [end a run](NewRecord::ends_run), or in process to all
+    /// changes. Returns `None` if only a read finds them.
     fn changes(&self, _name: &str) -> Option<Box<dyn Subscription>> {
         None
     }
@@ -74,6 +75,8 @@ pub(crate) struct NewRecord {
     pub(crate) text: String,
     /// How long the server keeps the record.
     pub(crate) retention_ms: u64,
+    /// True if the writer releases the lock next.
+    pub(crate) ends_run: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -31,7 +31,7 @@ pub(crate) trait Subscription: Send {
 }
 
 /// Whose releases a subscription currently hears of. Only a poll finds the others.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL has `All`"))]
 pub(crate) enum Coverage {
     All,

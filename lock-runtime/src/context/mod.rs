@@ -139,6 +139,7 @@ impl ManagerContext {
         let mut claim = Claim::new(keys, &self.owner, options.site.function);
         let long_hold = LongHold {
             is_leader: options.lease.is_leader,
+            is_tick: options.is_tick,
             hold_at_least: options.lease.hold_at_least,
             ttl: options.lease.ttl,
         };

@@ -16,7 +16,9 @@ use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
 use super::records::{Attempt, AttemptState, Records};
-use crate::backend::{BackendResult, NewRecord, REPLY_TIMEOUT, Record, RecordKind, ScheduleBackend, retry_transient};
+use crate::backend::{
+    BackendResult, Coverage, NewRecord, REPLY_TIMEOUT, Record, RecordKind, ScheduleBackend, retry_transient,
+};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::Deadline;
@@ -25,15 +27,17 @@ use crate::context::warnings::Warning;
 use crate::duration::millis;
 use crate::error::LockError;
 use crate::error_text::{storable, with_sources};
+use crate::holder::Holder;
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{self, run_while_held};
-use crate::options::{CallOptions, Caller, MAX_DURATION, OnLost};
+use crate::options::{CallOptions, Caller, MAX_DURATION, OnLost, STANDBY_INTERVAL};
 use crate::request::LockRequest;
 use crate::telemetry;
 use crate::telemetry::metrics::OverdueGauge;
 
-/// The minimum and maximum interval at which a replica polls while another replica runs the job.
+/// The minimum and maximum interval at which a replica polls for the lock, unless it will be told
+/// when the holder is done.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 /// How long a replica polls for the lock before it joins the lock's wait queue.
 ///
@@ -44,8 +48,7 @@ const MAX_POLLING: Duration = Duration::from_secs(10);
 /// The initial and the maximum delay between the attempts of one tick. It doubles each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3_600));
 /// A sleeping replica reads the records again after this long, because clocks drift, and because an
-/// operator's retry must start within a minute. With a subscription, it sleeps on until they
-/// change.
+/// operator's retry must start within a minute. In process, it sleeps on until they change.
 const MAX_SLEEP: Duration = Duration::from_secs(50);
 /// The server keeps the records of a job for two periods plus this duration, so
 /// that operators can see when a job stopped running.
@@ -225,6 +228,8 @@ where
     E: Into<Box<dyn Error + Send + Sync>>,
 {
     let context = Arc::clone(schedule.candidate.context());
+    // Otherwise each tick would subscribe on the server again.
+    let _subscribed = schedule.store.changes(schedule.key.name());
     loop {
         let (mut handle, mut attempt) = match until_shutdown(&context, schedule.next_run()).await {
             None | Some(Err(LockError::ShutDown { .. })) => return Ok(()),
@@ -284,8 +289,17 @@ enum Next {
         last: Attempt,
         /// Earlier ticks after this time have had no attempt.
         covered_ms: u64,
+        /// What is left of the backoff of the last attempt, which is running or was interrupted.
+        backoff: Duration,
     },
     Sleep(Duration),
+}
+
+/// Why a replica has not started a run.
+enum Wait {
+    For(Duration),
+    /// The lock is held. If that is by another replica's run, this is the rest of its ttl.
+    ForLock(Option<Duration>),
 }
 
 /// One replica's view of a periodic job.
@@ -307,6 +321,7 @@ struct Schedule {
     overdue: OverdueGauge,
     /// The interval between the current tick and the next, as of the last read.
     period: Duration,
+    next_tick: BootInstant,
     /// When this replica started polling for the lock. Reset to `None` when it gets the lock, or
     /// when no tick is due.
     polling_since: Option<BootInstant>,
@@ -359,6 +374,7 @@ impl Schedule {
             success: None,
             has_reported_difference: false,
             period: Duration::ZERO,
+            next_tick: BootInstant::NEVER,
             polling_since: None,
             must_yield: false,
             clock_warnings: LogThrottle::default(),
@@ -375,38 +391,57 @@ impl Schedule {
 
     /// Waits until an attempt is due and this replica holds the lock. Cancel safe.
     async fn next_run(&mut self) -> Result<(LeaseHandle, Attempt), LockError> {
+        let (background, mut was_told) = (Arc::clone(&self.candidate.background), false);
         // Check for a shutdown on each iteration. After a shutdown, `sleep` returns immediately, so
         // the loop would otherwise spin without yielding.
         while !self.candidate.context().is_closed_to(Caller::Outside) {
             let changes = self.store.changes(self.key.name());
-            match self.try_start().await {
-                Ok(Ok(run)) => return Ok(run),
-                Ok(Err(delay)) => {
-                    let (background, end) = (&self.candidate.background, self.now().plus(delay));
+            // The end of a run is announced before its lock is released.
+            let may_be_ending = std::mem::take(&mut was_told);
+            let started = self.try_start().await;
+            let changes = changes.filter(|changes| changes.coverage() != Coverage::OwnProcess);
+            match (started, changes) {
+                (Ok(Ok(run)), _) => return Ok(run),
+                (Ok(Err(Wait::ForLock(Some(ttl)))), Some(mut changes)) if !may_be_ending => {
+                    self.polling_since = None;
+                    let end = self
+                        .now()
+                        .plus(ttl.clamp(POLL_INTERVAL.0, STANDBY_INTERVAL))
+                        .min(self.next_tick);
+                    was_told = background.timeout_at(end, changes.notified()).await.is_ok();
+                }
+                (Ok(Err(Wait::ForLock(_))), _) => {
+                    background
+                        .sleep(self.poll_interval().mul_f64(0.5 + fastrand::f64() / 2.0))
+                        .await
+                }
+                (Ok(Err(Wait::For(delay))), changes) => {
+                    let end = self.now().plus(delay);
                     background.sleep(delay.min(MAX_SLEEP)).await;
-                    if let Some(mut changes) = changes.filter(|_| delay > MAX_SLEEP) {
+                    let sleeps_on = delay > MAX_SLEEP && self.candidate.context().capabilities.is_in_process;
+                    if let Some(mut changes) = changes.filter(|_| sleeps_on) {
                         drop(background.timeout_at(end, changes.notified()).await);
                     }
                 }
-                Err(LockError::Unavailable { reason, .. }) => {
+                (Err(LockError::Unavailable { reason, .. }), _) => {
                     self.overdue.set(true);
                     self.candidate.back_off(&reason).await;
                 }
-                Err(error) => return Err(error),
+                (Err(error), _) => return Err(error),
             }
         }
         Err(LockError::ShutDown { key: None })
     }
 
-    /// Acquires the lock if an attempt is due. Returns `Ok(Err(delay))` if none is due or the lock
-    /// is held; try again after `delay`.
-    async fn try_start(&mut self) -> Result<Result<(LeaseHandle, Attempt), Duration>, LockError> {
+    /// Acquires the lock if an attempt is due. Returns `Ok(Err(_))` if none is due or the lock is
+    /// held.
+    async fn try_start(&mut self) -> Result<Result<(LeaseHandle, Attempt), Wait>, LockError> {
         if let Next::Sleep(delay) = self.read().await? {
             self.polling_since = None;
-            return Ok(Err(delay));
+            return Ok(Err(Wait::For(delay)));
         }
         if std::mem::take(&mut self.must_yield) {
-            return Ok(Err(self.poll_interval()));
+            return Ok(Err(Wait::For(self.poll_interval())));
         }
         let now = self.now();
         let options = match now.since(*self.polling_since.get_or_insert(now)) {
@@ -415,7 +450,8 @@ impl Schedule {
         };
         let mut handle = match self.candidate.acquire(&options).await {
             Err(error) if error.is_conflict() => {
-                return Ok(Err(self.poll_interval().mul_f64(0.5 + fastrand::f64() / 2.0)));
+                let run = error.holder().filter(|holder| holder.long_hold().is_tick);
+                return Ok(Err(Wait::ForLock(run.map(Holder::remaining))));
             }
             acquired => acquired?,
         };
@@ -427,16 +463,17 @@ impl Schedule {
                 tick_ms,
                 last,
                 covered_ms,
+                backoff: Duration::ZERO,
             } => (tick_ms, last, covered_ms),
-            Next::Sleep(delay) => {
+            Next::Sleep(delay) | Next::Due { backoff: delay, .. } => {
                 drop(handle.release());
-                return Ok(Err(delay));
+                return Ok(Err(Wait::For(delay)));
             }
         };
         if last.state == AttemptState::Running {
             if last.tick_ms == tick_ms && last.count >= self.max_attempts {
                 self.record_failure(last, Some(handle), INTERRUPTED).await;
-                return Ok(Err(Duration::ZERO));
+                return Ok(Err(Wait::For(Duration::ZERO)));
             }
             INTERRUPTED.clone_into(&mut last.error);
             if last.tick_ms == tick_ms {
@@ -475,6 +512,7 @@ impl Schedule {
         let (now_ms, last) = (records.now_ms, records.attempt);
         let (tick_ms, next_ms) = self.ticks.around(now_ms);
         self.period = Duration::from_millis(next_ms - tick_ms);
+        self.next_tick = self.now().plus(Duration::from_millis(next_ms - now_ms));
         let sleep_until = |ms: u64| Next::Sleep(Duration::from_millis(ms.min(next_ms) - now_ms));
         let started_ms = *self.started_ms.get_or_insert(now_ms.saturating_sub(uptime_ms));
         let stored = records.success.map(|success| (success.number, success.text));
@@ -512,7 +550,8 @@ impl Schedule {
         }
         let backoff = BACKOFF.0.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
         let retry_ms = records.attempt_ms + millis(backoff.min(BACKOFF.1));
-        if count > 0 && now_ms < retry_ms {
+        let retry_ms = if count > 0 { retry_ms.max(now_ms) } else { now_ms };
+        if now_ms < retry_ms && last.state != AttemptState::Running {
             return Ok(sleep_until(retry_ms));
         }
         let covered_ms = since_ms.max(last.tick_ms).max(success_ms.unwrap_or(0));
@@ -520,6 +559,7 @@ impl Schedule {
             tick_ms,
             last,
             covered_ms,
+            backoff: Duration::from_millis(retry_ms.min(next_ms) - now_ms),
         })
     }
 
@@ -562,6 +602,7 @@ impl Schedule {
             number,
             text,
             retention_ms: self.retention_ms(),
+            ends_run: kind == RecordKind::Success,
         }
     }
 

@@ -1,8 +1,10 @@
-//! A standby with a long `backoff` polls rarely, and delays nobody.
+//! A replica polls rarely while another one leads or runs a tick, and delays nobody.
 
 use lock_runtime::{Leadership, LockManager};
 use lock_tests::common::{LONG, ms, soon};
-use lock_tests::{Fixture, TIMEOUT, Topology, each_backend, eventually, poll_until, until_waited_for};
+use lock_tests::{
+    Backend, Fixture, TIMEOUT, Topology, each_backend, eventually, on_each_server, poll_until, spawn, until_waited_for,
+};
 use tokio::time::sleep;
 
 fn standby(locks: &LockManager) -> Leadership {
@@ -98,4 +100,68 @@ async fn standby_polls_for_call_that_waits_behind_it() {
     poll_until(&mut call, sleep(ms(200))).await;
     server.cli(&["DEL", "lock:leader"]);
     soon("the call", call).await.unwrap();
+}
+
+async fn until_asleep(proxy: &lock_tests::Proxy, key: &str) {
+    let requests = || proxy.requests_with(key);
+    eventually("two silent seconds", TIMEOUT, async || {
+        let before = requests();
+        sleep(ms(2_000)).await;
+        requests() == before
+    })
+    .await;
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn default_standby_sleeps_and_finds_unannounced_release(backend: Backend) {
+    let server = backend.start();
+    let (proxy, fixture) = (lock_tests::Proxy::to(&*server), Fixture::on(&*server).await);
+    let _leader = fixture.manager().lock("leader").ttl(LONG).acquire().await.unwrap();
+    let standby = LockManager::connect(proxy.url())
+        .await
+        .unwrap()
+        .lock("leader")
+        .campaign()
+        .unwrap();
+    until_waited_for(fixture.manager(), "leader").await;
+    until_asleep(&proxy, "leader").await;
+    server.delete_lock("lock:leader");
+    assert!(lock_tests::within(TIMEOUT, "the takeover", standby.changed()).await);
+}
+
+/// The failed replica lets the others go first only for a moment, so they must be told.
+#[on_each_server]
+#[tokio::test]
+async fn replica_sleeps_during_tick_and_is_told_of_its_failure(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), ms(0)).await;
+    let (proxy, decades) = (&fixture.proxies()[0], ms(40 * 365 * 86_400_000));
+    let (gate, (sender, mut runs)) = (
+        lock_tests::common::Gate::default(),
+        tokio::sync::mpsc::unbounded_channel(),
+    );
+    let failing = fixture.manager().lock("report").ttl(LONG).every(decades, |_| async {
+        gate.pass().await;
+        Err("no disk")
+    });
+    let mut failing = Box::pin(failing);
+    poll_until(&mut failing, gate.entered()).await;
+    spawn(
+        fixture
+            .another_manager()
+            .lock("report")
+            .every(decades, move |_| std::future::ready(sender.send(()))),
+    );
+    until_asleep(proxy, "report").await;
+    let before = proxy.requests_with("report");
+    eventually("the next poll", TIMEOUT, async || {
+        proxy.requests_with("report") > before
+    })
+    .await;
+    sleep(ms(100)).await;
+    gate.open();
+    poll_until(&mut failing, sleep(ms(100))).await;
+    lock_tests::within(ms(4_000), "the retry, before the next poll", runs.recv())
+        .await
+        .unwrap();
 }

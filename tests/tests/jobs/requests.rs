@@ -211,7 +211,8 @@ async fn worker_with_high_latency_batches_its_polls() {
 
 #[tokio::test]
 async fn worker_with_backlog_polls_before_last_job_is_settled() {
-    let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
+    // Statements are pipelined only to a distant server.
+    let fixture = Fixture::remote(Topology::Postgres, ms(20)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
     let mut tickets = Vec::new();
     for order in [1, 2] {

@@ -43,6 +43,8 @@ async fn restart_of_durable_server_loses_no_job(backend: Backend) {
         }
         guard.release().await.unwrap();
     }
+    // PostgreSQL flushes a release only with the next grant.
+    let _flushed = hold(&locks, 9).await;
     let before = job_contents(&locks, &tickets).await;
     server.restart();
     connected(&locks).await;

@@ -9,7 +9,7 @@ use lock_tests::{Proxy, TIMEOUT, eventually, spawn};
 use crate::support::*;
 
 #[tokio::test]
-async fn many_calls_share_five_connections_and_batch_statements() {
+async fn many_calls_share_three_connections_and_batch_statements() {
     let database = TestDatabase::new();
     let proxy = Proxy::to_port(database.port());
     let locks = connect(&database.url_at(proxy.port())).await;
@@ -17,7 +17,7 @@ async fn many_calls_share_five_connections_and_batch_statements() {
     join_all((0..200).map(async |id| drop(hold(&locks, &(id % 190).to_string()).await))).await;
     locks.queue().purge(LONG).await.unwrap();
     let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distributed-lock'";
-    eventually("five connections", TIMEOUT, async || database.sql(connections) == "5").await;
+    eventually("three connections", TIMEOUT, async || database.sql(connections) == "3").await;
     assert!(proxy.requests_with(r#"[{"#) < 200);
     locks.shutdown(TIMEOUT).await;
     eventually("no connections", TIMEOUT, async || database.sql(connections) == "0").await;

@@ -10,9 +10,11 @@
 
 mod connecting;
 mod copies;
+mod full_server;
 mod hand_off;
 mod like_psql;
 mod load;
+mod much_data;
 mod open_ties;
 mod operators;
 mod outages;

@@ -172,3 +172,14 @@ async fn old_and_new_managers_work_after_tables_are_emptied() {
         guard = next;
     }
 }
+
+#[tokio::test]
+async fn added_routine_gets_the_owner_and_permissions_of_the_others() {
+    let database = TestDatabase::new();
+    session(&database.url(), SCHEMA).await;
+    database
+        .sql("DROP FUNCTION distributed_lock.poll_jobs; ALTER DEFAULT PRIVILEGES REVOKE ALL ON ROUTINES FROM PUBLIC");
+    session(&database.url().replace("shop@", "postgres@"), SCHEMA).await;
+    let added = "SELECT proowner::regrole, has_function_privilege('public', oid, 'execute') FROM pg_proc WHERE proname = 'poll_jobs'";
+    assert_eq!(database.sql(added), "shop|t");
+}

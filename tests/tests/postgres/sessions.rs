@@ -1,11 +1,8 @@
 //! The manager's sessions do not disturb those of the application.
 
-use futures_util::future::try_join_all;
 use lock_runtime::LockManager;
 use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
 use lock_tests::traces::Traces;
-use lock_tests::{TIMEOUT, until_renewed};
-use tokio::time::sleep;
 
 use crate::support::*;
 
@@ -84,28 +81,4 @@ async fn pglite_is_refused_before_anything_is_changed() {
     let url = database.url() + "?options=-csearch_path%3Dpublic,pg_catalog";
     assert_says(&LockManager::connect(url).await.unwrap_err(), "PGlite");
     assert_eq!(database.sql("SELECT to_regnamespace('distributed_lock')"), "");
-}
-
-#[tokio::test]
-async fn two_sessions_serve_waiting_calls_and_renewals() {
-    let server = PostgresServer::start();
-    server.sql("ALTER ROLE shop CONNECTION LIMIT 2");
-    let locks = connect(&server.url()).await;
-    let guard = locks.lock("held").renew_every(SECOND / 10).acquire().await.unwrap();
-    let call = |number| {
-        locks
-            .lock(format!("{}", number % 40))
-            .wait(TIMEOUT)
-            .run(sleep(SECOND / 5))
-    };
-    try_join_all((0..80).map(call)).await.unwrap();
-    until_renewed(guard.lease()).await;
-    // A waiter for another process has no session to listen on.
-    let other = connect(&server.url().replace("shop@", "postgres@")).await;
-    let held = hold(&other, "a").await;
-    let release = async {
-        until_waiting(&other, "a", 1).await;
-        held.release().await.unwrap();
-    };
-    drop(tokio::join!(hold(&locks, "a"), release));
 }

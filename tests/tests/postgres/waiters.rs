@@ -86,7 +86,7 @@ async fn notification_wakes_waiter_after_listener_reconnects() {
     let fixture = Fixture::postgres().await;
     for _ in 0..2 {
         assert!(delay(&fixture, fixture.another_manager()).await < SECOND / 4);
-        let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
+        let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distributed-lock'";
         assert_says(&sql(&fixture, end), "t");
     }
 }

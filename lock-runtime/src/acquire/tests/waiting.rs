@@ -317,7 +317,7 @@ fn waiter_without_notifications_polls_fast_while_holder_changes() {
             value: token.to_owned(),
             ..StoredLock::unknown(None)
         };
-        polls.delay(&holder, timing, Some(Coverage::OwnProcess), Duration::ZERO)
+        polls.delay(&holder, 0, timing, Some(Coverage::OwnProcess), Duration::ZERO)
     };
     assert!((0..20).map(|_| delay("first")).max() > Some(ms(100)));
     assert_eq!(["second", "third"].map(delay), [ms(10); 2]);
@@ -354,7 +354,13 @@ fn job_slows_down_unless_it_could_miss_its_turns() {
                 },
                 polls.sleep(now, coverage),
             );
-            polls.delay(&StoredLock::new(token.to_owned(), None), timing, Some(coverage), sleep)
+            polls.delay(
+                &StoredLock::new(token.to_owned(), None),
+                0,
+                timing,
+                Some(coverage),
+                sleep,
+            )
         };
         assert_eq!(
             [0, 8, 100].map(|seconds| delay("first", seconds)),

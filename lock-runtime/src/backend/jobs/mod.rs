@@ -33,6 +33,9 @@
 //! and leases it only if the worker can run it. If all workers have checked and none can, the job
 //! dies after [`MAX_UNSUPPORTED_TIME`].
 //!
+//! A job that is due at once wakes one *idle* worker, which then no longer counts as idle. A
+//! `lease` or `sign_off` that leaves a due job wakes the next. Other changes wake all workers.
+//!
 //! Every operation is atomic and idempotent, so a client may send it twice. All times use the
 //! store's clock.
 
@@ -113,6 +116,8 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) lease: Duration,
     pub(crate) worker: String,
     pub(crate) worker_id: Uuid,
+    /// How long the worker counts as idle if tokens are left over. `None` if it cannot be woken.
+    pub(crate) idle_for: Option<Duration>,
     /// The [`UnsupportedJob::position`] of the last unsupported job that this worker has checked.
     pub(crate) last_checked: u64,
     /// The reply lists at most this many unsupported jobs, starting after `last_checked`.
@@ -397,8 +402,9 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// [`Backend::subscribe`](crate::backend::Backend::subscribe).
     fn channel(&self) -> &str;
 
-    /// Returns the channel that announces when the job `id` ends or dies.
-    fn end_channel(&self, id: Uuid) -> String {
+    /// Returns the channel that announces when the job `id` ends or dies, or that wakes the worker
+    /// `id`.
+    fn channel_of(&self, id: Uuid) -> String {
         format!("{}:{id}", self.channel())
     }
 
@@ -425,6 +431,11 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// If the payloads are large, the reply may have fewer jobs than requested.
     /// [`LeasedJobs::next`] is then zero, so that the worker asks again at once.
     fn lease(&self, request: &LeaseJobsRequest, timeout: Duration) -> BackendFuture<'_, LeasedJobs>;
+
+    /// Records that a worker has stopped, so that it is not woken in place of another one.
+    fn sign_off(&self, _worker_id: Uuid, _timeout: Duration) -> BackendFuture<'_, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Resets each job lease's ttl to `lease`. `leases` holds `(job id, lease token)` pairs.
     /// Returns whether each lease was still valid.

@@ -6,28 +6,25 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join3};
+use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
 
-use super::connection::{Connection, OPEN_TIMEOUT};
-use super::endpoint::Endpoint;
-use super::error::{no_reply, row_is_locked, unreadable_reply};
+use super::connection::Connection;
+use super::connector::{Connector, Purpose};
+use super::error::{is_lock_timeout, no_reply, row_is_locked, unreadable_reply};
 use super::json;
-use super::lock_requests::Request;
-use super::schema;
 use super::statements::{Batch, Encoded};
-use super::subscriptions::Subscriptions;
 use crate::backend::net::resolver::Resolver;
-use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_ended};
-use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
-use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
+use crate::background::latency::Latency;
+use crate::background::runtime::Deadline;
 
 /// The maximum number of lock names in a batch. Each name takes an advisory lock, and by default
 /// the server has room for 64 of them per connection (`max_locks_per_transaction`).
@@ -37,8 +34,12 @@ const MAX_BATCH_REQUESTS: usize = 128;
 /// in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// A connection gets at least this long to reply before it counts as dead, even if a request has a
-/// shorter timeout.
-const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
+/// shorter timeout. It is longer than the `lock_timeout` of a statement.
+const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a slow reply delays the next probe. Logins would slow the server down further.
+const SLOW_REPLY_MEMORY: Duration = Duration::from_secs(10);
+/// How often a batcher that has borrowed a session asks for its own, while it has requests.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(10);
 /// If a statement's latency exceeds this, the following statements are pipelined.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// When pipelining, send at most this many non-full batches per network round trip.
@@ -48,138 +49,8 @@ const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 const MAX_PIPELINED: usize = 16;
 
-#[derive(Default)]
-pub(super) struct Connector {
-    pub(super) endpoints: Vec<Endpoint>,
-    /// The endpoints of the setting `notifications_url`, which lets the listener bypass a
-    /// connection pooler.
-    pub(super) direct: Option<Vec<Endpoint>>,
-    /// `None` for the CLI's manager, which does not install the schema or register a namespace.
-    pub(super) namespace: Option<String>,
-    pub(super) resolver: Resolver,
-    pub(super) topics: Arc<Subscriptions>,
-    pub(super) background: RuntimeRef,
-    /// Counts reconnects. A reconnect may mean a failover that lost locks, so the manager renews
-    /// all leases when this count changes.
-    pub(super) data_loss_epoch: watch::Sender<u64>,
-    /// True once a login has succeeded.
-    pub(super) has_connected: AtomicBool,
-}
-
-impl Connector {
-    /// Returns the URL's `connect_timeout` until the first successful login, then zero. Callers
-    /// wait at least this long for a connection. The first login gets the extra time because a
-    /// suspended server may have to start. A reconnect does not, because renewals would be delayed
-    /// while it hangs.
-    pub(super) fn first_timeout(&self) -> Duration {
-        let timeout = self.endpoints.first().and_then(|endpoint| endpoint.connect_timeout);
-        let is_first = !self.has_connected.load(Ordering::Relaxed);
-        timeout.filter(|_| is_first).unwrap_or_default()
-    }
-
-    async fn connect(&self) -> BackendResult<Connection> {
-        let latency = self.background.get().map(|background| background.latency.get());
-        // Connecting and logging in take up to eight round trips. Allow time for nine.
-        let longest = OPEN_TIMEOUT
-            .max(latency.unwrap_or_default() * 9)
-            .max(self.first_timeout());
-        let open = |timeout| Connection::open(&self.endpoints, &self.topics, timeout);
-        // If the first attempt is slow, start a second one, because the first may have begun during
-        // an outage. Keep the first running too, because the server may just be slow.
-        let second = async {
-            sleep(longest).await;
-            open(longest).await
-        };
-        let connection = tokio::select! {
-            biased;
-            connection = open(longest * 2) => connection,
-            connection = second => connection,
-        }?;
-        let prepare = async {
-            if !self.has_connected.swap(true, Ordering::Relaxed) {
-                warn_of_pooler_settings(&connection).await?;
-            }
-            self.prepare(&connection).await
-        };
-        match timeout(longest * 2, prepare).await {
-            Ok(Ok(())) => Ok(connection),
-            Ok(Err(failure)) => Err(connection.explain(failure)),
-            Err(_) => {
-                connection.abandon(1);
-                Err(no_reply(Applied::No))
-            }
-        }
-    }
-
-    async fn prepare(&self, connection: &Connection) -> BackendResult<()> {
-        let namespace = self.namespace.as_deref();
-        let begin = || {
-            join3(
-                schema::CURRENT.is_installed(connection),
-                connection.run(Batch::new(vec![Request::Register { namespace }.into()])),
-                connection.prepare(),
-            )
-        };
-        if connection.had_schema {
-            if !connection.is_schema_upgradable {
-                return Err(schema::not_upgradable());
-            }
-            let (is_current, registered, prepared) = begin().await;
-            if is_current? {
-                return registered.and(prepared);
-            }
-        }
-        if namespace.is_none() {
-            return Err(BackendError::permanent(
-                "the `distributed_lock` schema is missing, or is too old for this CLI; check the database in the URL, \
-                 or use the CLI version that matches your services",
-            ));
-        }
-        schema::CURRENT.install(connection).await?;
-        let (_, registered, prepared) = begin().await;
-        registered.and(prepared)
-    }
-
-    /// Opens a connection to replace `stalled`. Does not return while the server is still running a
-    /// request from `stalled`.
-    async fn replacement(&self, stalled: &Connection) -> Connection {
-        loop {
-            if let Ok(connection) = self.connect().await {
-                // Abandon `stalled` only after two checks find its statement not running. A busy
-                // server may start the statement just after the first check.
-                let mut was_idle = false;
-                while let Ok(Ok(is_slow)) = timeout(OPEN_TIMEOUT, connection.is_server_slow(stalled)).await {
-                    sleep(if is_slow { STALL_TIMEOUT.1 } else { STALL_GRACE }).await;
-                    if was_idle && !is_slow {
-                        return connection;
-                    }
-                    was_idle = !is_slow;
-                }
-            }
-            sleep(MIN_STATEMENT_TIMEOUT).await;
-        }
-    }
-}
-
-async fn warn_of_pooler_settings(connection: &Connection) -> BackendResult<()> {
-    if connection.is_serializable {
-        tracing::warn!(
-            "PostgreSQL is behind a pooler and its default isolation level is SERIALIZABLE, so lock requests can \
-             make the application's transactions fail with 40001; give the lock manager its own role, and run \
-             `ALTER ROLE … SET default_transaction_isolation = 'read committed'`"
-        );
-    }
-    if connection.reads_from_standby_after_write().await? {
-        tracing::warn!(
-            "a load balancer sends the reads of tied transactions to a PostgreSQL standby, so they can lose updates; \
-             in Pgpool-II, set `disable_load_balance_on_write = transaction`, or send this database to the primary \
-             with `database_redirect_preference_list`"
-        );
-    }
-    Ok(())
-}
-
 pub(super) struct Batcher {
+    purpose: Purpose,
     connector: Arc<Connector>,
     /// The channel to the task that owns the connection. The first request spawns that task, and
     /// dropping this sender stops it.
@@ -205,8 +76,9 @@ pub(crate) struct PendingReply {
 }
 
 impl Batcher {
-    pub(super) fn new(connector: &Arc<Connector>) -> Self {
+    pub(super) fn new(connector: &Arc<Connector>, purpose: Purpose) -> Self {
         Self {
+            purpose,
             connector: Arc::clone(connector),
             requests: OnceLock::new(),
         }
@@ -217,7 +89,7 @@ impl Batcher {
         let background = self.connector.background.get().ok_or_else(runtime_ended)?;
         let requests = self.requests.get_or_init(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
-            background.spawn(serve(Arc::clone(&self.connector), receiver));
+            background.spawn(serve(Arc::clone(&self.connector), self.purpose, receiver));
             sender
         });
         let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
@@ -275,23 +147,30 @@ impl PendingReply {
     }
 }
 
-async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Queued>) {
+async fn serve(connector: Arc<Connector>, purpose: Purpose, requests: mpsc::UnboundedReceiver<Queued>) {
     let mut queue = RequestQueue {
         requests,
         next: VecDeque::new(),
     };
+    let session = &connector.sessions[purpose as usize];
     let (mut replacement, mut was_connected) = (None, false);
     while queue.wait().await {
-        let connection = match replacement.take() {
+        let own = match replacement.take() {
             Some(connection) => Ok(connection),
             None => connector.connect().await,
         };
-        match connection {
+        let login_failure = own.as_ref().err().map(|failure| failure.reason.clone());
+        match own
+            .map(Arc::new)
+            .or_else(|failure| connector.borrow(purpose, &failure).ok_or(failure))
+        {
             Ok(connection) => {
                 let is_replaced = std::mem::replace(&mut was_connected, true);
-                replacement = Statements::new(&connector, is_replaced)
+                session.send_replace(Arc::downgrade(&connection));
+                replacement = Statements::new(&connector, is_replaced, login_failure)
                     .run(connection, &mut queue)
                     .await;
+                session.send_replace(Weak::new());
             }
             Err(mut failure) => {
                 failure.applied = Applied::No;
@@ -329,11 +208,20 @@ impl RequestQueue {
 
     fn next_batch(&mut self) -> Vec<Queued> {
         let (mut batch, mut names, mut bytes) = (Vec::<Queued>::new(), 0, 0);
+        let mut skipped = Vec::new();
         while names < MAX_BATCH_NAMES
             && batch.len() < MAX_BATCH_REQUESTS
             && bytes <= MAX_BATCH_BYTES
             && let Some(request) = self.pop()
         {
+            let locks_queue = request.request.locks_queue;
+            if batch
+                .first()
+                .is_some_and(|first| first.request.locks_queue != locks_queue)
+            {
+                skipped.push(request);
+                continue;
+            }
             if request.is_taken.swap(true, Ordering::AcqRel) {
                 continue;
             }
@@ -350,6 +238,9 @@ impl RequestQueue {
             bytes += request.request.json.len();
             batch.push(request);
         }
+        for request in skipped.into_iter().rev() {
+            self.next.push_front(request);
+        }
         batch
     }
 }
@@ -359,24 +250,31 @@ struct Statements<'a> {
     /// The requests in each statement, and when it was sent.
     running: VecDeque<(Vec<Queued>, Instant)>,
     last_reply: Instant,
-    latency: Latency,
+    /// The latency of the slowest recent statement, and the time of its reply.
+    slowest: (Latency, Instant),
+    /// When to ask for a session of its own, if this one is borrowed.
+    next_login: Option<Instant>,
+    /// Why the last login has failed. It is logged once the borrowed session has replied.
+    login_failure: Option<String>,
     /// The interval between pipelined statements, or `None` if pipelining is off.
     interval: Option<Duration>,
     /// True if this connection replaces a failed connection and has not yet run a statement
     /// successfully.
     is_replaced: bool,
-    /// True after a statement was rolled back. No new statements are sent, but those in flight may
-    /// finish, because abandoning them would leave their outcome unknown.
+    /// True if the batcher is leaving this connection. No new statements are sent, but those in
+    /// flight may finish, because abandoning them would leave their outcome unknown.
     is_draining: bool,
 }
 
 impl<'a> Statements<'a> {
-    fn new(connector: &'a Connector, is_replaced: bool) -> Self {
+    fn new(connector: &'a Connector, is_replaced: bool, login_failure: Option<String>) -> Self {
         Self {
             connector,
             running: VecDeque::new(),
             last_reply: Instant::now(),
-            latency: Latency::default(),
+            slowest: (Latency::default(), Instant::now()),
+            next_login: login_failure.is_some().then(|| Instant::now() + LOGIN_INTERVAL),
+            login_failure,
             interval: None,
             is_replaced,
             is_draining: false,
@@ -385,9 +283,14 @@ impl<'a> Statements<'a> {
 
     /// Sends requests until the connection fails. Returns a replacement connection if one is
     /// already open.
-    async fn run(mut self, connection: Connection, queue: &mut RequestQueue) -> Option<Connection> {
+    async fn run(mut self, connection: Arc<Connection>, queue: &mut RequestQueue) -> Option<Connection> {
         let replacement = self.until_failure(&connection, queue).await;
-        if !self.running.is_empty() {
+        // Unless it was only borrowed until now, the other batchers must leave it too.
+        if !(self.is_draining && replacement.is_some()) {
+            connection.closed.cancel();
+        }
+        // On a shared connection, a cancel request could hit a renewal.
+        if let Some(connection) = Arc::into_inner(connection).filter(|_| !self.running.is_empty()) {
             connection.abandon(self.running.len());
         }
         let unanswered = self.running.into_iter().flat_map(|(batch, _)| batch);
@@ -395,13 +298,16 @@ impl<'a> Statements<'a> {
         replacement
     }
 
-    async fn until_failure(&mut self, connection: &Connection, queue: &mut RequestQueue) -> Option<Connection> {
+    async fn until_failure(&mut self, connection: &Arc<Connection>, queue: &mut RequestQueue) -> Option<Connection> {
         let mut replies = FuturesOrdered::new();
         let mut replacement: Option<BoxFuture<'_, Connection>> = None;
+        let (mut login, mut own) = (None::<BackendFuture<'_, Connection>>, None);
         while !(self.is_draining && self.running.is_empty()) {
+            // Without pipelining, a renewal waits for one statement of each other batcher.
+            let is_sharing = Arc::strong_count(connection) > 1 && !self.running.is_empty();
             let send_at = self
                 .next_send(queue)
-                .filter(|_| !queue.next.is_empty() && replacement.is_none() && !self.is_draining);
+                .filter(|_| !queue.next.is_empty() && replacement.is_none() && !self.is_draining && !is_sharing);
             let may_send = async {
                 if let Some(at) = send_at.filter(|at| *at > Instant::now()) {
                     sleep_until(at).await;
@@ -417,11 +323,21 @@ impl<'a> Statements<'a> {
                     self.finish_first(reply, connection.round_trip)?;
                 }
                 Some(other) = OptionFuture::from(replacement.as_mut()) => return Some(other),
+                Some(opened) = OptionFuture::from(login.as_mut()) => {
+                    self.login_failure = opened.as_ref().err().map(|failure| failure.reason.clone());
+                    (login, own) = (None, opened.ok());
+                    self.next_login = Some(Instant::now() + LOGIN_INTERVAL);
+                    self.is_draining |= own.is_some();
+                }
+                () = connection.closed.cancelled(), if !self.is_draining => self.is_draining = true,
                 Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
                 Some(()) = OptionFuture::from(stalled_at.map(sleep_until)) => replacement = Some(Box::pin(self.connector.replacement(connection))),
                 () = may_send, if send_at.is_some() => {
                     if connection.client.is_closed() {
                         return None;
+                    }
+                    if self.next_login.take_if(|at| *at <= Instant::now()).is_some() {
+                        login = Some(Box::pin(self.connector.connect()));
                     }
                     let mut batch = queue.next_batch();
                     if !batch.is_empty() {
@@ -433,7 +349,7 @@ impl<'a> Statements<'a> {
                 is_open = queue.receive() => if !is_open { return None },
             }
         }
-        None
+        own
     }
 
     /// Returns the earliest time to send the next statement, or `None` to wait for a reply first.
@@ -457,32 +373,46 @@ impl<'a> Statements<'a> {
     /// Returns `(stalled_at, deadline)`: when the connection counts as stalled, and when all
     /// running requests have timed out. Returns `None` if no statement is running.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
-        let longest = |batch: &[Queued]| {
-            let timeouts = batch.iter().map(|request| request.timeout);
-            timeouts.fold(MIN_STATEMENT_TIMEOUT, Duration::max)
-        };
+        let longest = |batch: &[Queued]| batch.iter().map(|request| request.timeout).max().unwrap_or_default();
         let (first, sent) = self.running.front()?;
-        let stalled_at = self.last_reply.max(*sent) + self.latency.stall_timeout(longest(first));
+        let (silent_since, slowest) = (self.last_reply.max(*sent), &self.slowest.0);
+        // A slow server gets its time even if the request has little left.
+        let stalled_at = silent_since + slowest.stall_timeout(longest(first).max(REPLY_TIMEOUT.min(slowest.get() * 4)));
         let deadline = self.running.iter().map(|(batch, sent)| *sent + longest(batch)).max()?;
-        Some((stalled_at, deadline))
+        Some((
+            stalled_at,
+            deadline.max(silent_since + slowest.at_least(MIN_STATEMENT_TIMEOUT)),
+        ))
     }
 
     /// Delivers the oldest statement's replies. Returns `None` if the connection must be closed
     /// at once.
     fn finish_first(&mut self, reply: BackendResult<Vec<Value>>, round_trip: Duration) -> Option<()> {
         let (batch, sent) = self.running.pop_front()?;
+        self.last_reply = Instant::now();
+        let latency = self.last_reply - sent;
+        if latency >= self.slowest.0.get() || self.last_reply > self.slowest.1 + SLOW_REPLY_MEMORY {
+            self.slowest.0.record(latency);
+            self.slowest.1 = self.last_reply;
+        }
         let replies = match reply {
             Ok(replies) => replies,
+            // The session is healthy. Pipelined statements would wait for the lock one by one.
+            Err(failure) if is_lock_timeout(&failure) => {
+                self.interval = None;
+                fail(batch, failure);
+                return Some(());
+            }
             Err(failure) => {
                 let may_drain = failure.applied == Applied::No && !self.is_draining;
-                (self.is_draining, self.last_reply) = (true, Instant::now());
+                self.is_draining = true;
                 fail(batch, failure);
                 return may_drain.then_some(());
             }
         };
-        self.last_reply = Instant::now();
-        let latency = self.last_reply - sent;
-        self.latency.record(latency);
+        if let Some(reason) = self.login_failure.take() {
+            self.connector.warn_of_sharing(&reason);
+        }
         self.connector.background.get()?.latency.record(latency);
         let network = round_trip.min(latency);
         self.interval = (latency > FAR_AWAY).then(|| {

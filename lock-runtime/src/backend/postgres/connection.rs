@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Row, SimpleQueryMessage, Statement};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cancel::{cancel, reported_process};
@@ -75,8 +76,10 @@ pub(super) struct Connection {
     topics: Arc<Subscriptions>,
     /// True if the server has warned that a commit did not wait for its synchronous standby.
     is_unconfirmed: Arc<AtomicBool>,
-    /// Reads and writes the stream. It ends when the connection breaks.
-    pub(super) driver: AbortOnDropHandle<()>,
+    /// Reads and writes the stream.
+    _driver: AbortOnDropHandle<()>,
+    /// Cancelled when the connection breaks, or a batcher gives it up.
+    pub(super) closed: CancellationToken,
 }
 
 impl Connection {
@@ -116,7 +119,10 @@ impl Connection {
         let (client, mut messages) = endpoint.log_in(login, &writes).await?;
         let is_unconfirmed = Arc::<AtomicBool>::default();
         let (warned, subscribers) = (Arc::clone(&is_unconfirmed), Arc::clone(topics));
+        let closed = CancellationToken::new();
+        let open = closed.clone().drop_guard();
         let driver = async move {
+            let _open = open;
             while let Some(Ok(message)) = poll_fn(|context| messages.poll_message(context)).await {
                 match message {
                     AsyncMessage::Notification(message) => {
@@ -166,7 +172,8 @@ impl Connection {
             writes,
             topics: Arc::clone(topics),
             is_unconfirmed,
-            driver,
+            _driver: driver,
+            closed,
         })
     }
 

@@ -5,7 +5,7 @@ use std::error::Error as _;
 use std::io;
 
 use tokio_postgres::Error;
-use tokio_postgres::error::Severity;
+use tokio_postgres::error::{Severity, SqlState};
 use tokio_rustls::rustls::{self, CertificateError};
 
 use crate::backend::BackendErrorKind::{Permanent, Transient};
@@ -30,7 +30,7 @@ pub(super) fn classify(error: Error) -> BackendError {
                 "53300" => (
                     Transient,
                     "; raise `max_connections` or the `CONNECTION LIMIT` of the role or database, or use a pooler \
-                     (each lock manager needs up to 5 connections)",
+                     (each lock manager needs up to 3 connections)",
                 ),
                 "55P03" => (
                     Transient,
@@ -124,6 +124,19 @@ fn is_unsupported_certificate(error: &Error) -> bool {
         Some(rustls::Error::AlertReceived(alert)) => *alert == rustls::AlertDescription::HandshakeFailure,
         _ => false,
     }
+}
+
+pub(super) fn is_lock_timeout(failure: &BackendError) -> bool {
+    client_error(failure).and_then(Error::code) == Some(&SqlState::LOCK_NOT_AVAILABLE)
+}
+
+pub(super) fn is_server_full(failure: &BackendError) -> bool {
+    client_error(failure).and_then(Error::code) == Some(&SqlState::TOO_MANY_CONNECTIONS)
+}
+
+/// Returns true if the server or a pooler has answered a login with an error.
+pub(super) fn is_login_refused(failure: &BackendError) -> bool {
+    client_error(failure).and_then(Error::code).is_some()
 }
 
 fn client_error(failure: &BackendError) -> Option<&Error> {

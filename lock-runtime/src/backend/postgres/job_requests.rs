@@ -51,6 +51,7 @@ pub(super) enum Request<'a> {
         lease_ms: u64,
         worker: &'a str,
         worker_id: Uuid,
+        idle_ms: Option<u64>,
         supported: &'a [Uuid],
         last_checked: u64,
         check_limit: usize,
@@ -60,6 +61,9 @@ pub(super) enum Request<'a> {
         max_stalls: u32,
         max_delay_ms: u64,
         max_bytes: u32,
+    },
+    SignOff {
+        worker_id: Uuid,
     },
     Extend {
         tokens: Vec<Uuid>,
@@ -138,6 +142,7 @@ impl<'a> Request<'a> {
             lease_ms: millis(request.lease),
             worker: &request.worker,
             worker_id: request.worker_id,
+            idle_ms: request.idle_for.map(millis),
             supported: &request.supported,
             last_checked: request.last_checked,
             check_limit: request.check_limit,

@@ -49,14 +49,15 @@ impl PostgresJobBackend {
     }
 
     fn query<T: DeserializeOwned + 'static>(&self, request: Request<'_>, timeout: Duration) -> Reply<T> {
-        Box::pin(self.database.reports.request(self.encode(request, &[]), timeout))
+        Box::pin(self.database.jobs.request(self.encode(request, &[]), timeout))
     }
 
     /// Sends a request that modifies jobs. All such requests of a namespace take the same advisory
     /// lock, so the server runs them one at a time.
     fn change<T: DeserializeOwned + 'static>(&self, request: Request<'_>, timeout: Duration) -> Reply<T> {
         self.database.sweep_if_due();
-        let request = self.encode(request, &[&self.channel]);
+        let mut request = self.encode(request, &[&self.channel]);
+        request.locks_queue = true;
         Box::pin(self.database.jobs.request(request, timeout))
     }
 }
@@ -79,7 +80,7 @@ impl JobBackend for PostgresJobBackend {
         &self.channel
     }
 
-    fn end_channel(&self, id: Uuid) -> String {
+    fn channel_of(&self, id: Uuid) -> String {
         format!("job {id}")
     }
 
@@ -100,12 +101,16 @@ impl JobBackend for PostgresJobBackend {
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {
         let request = self.encode(Request::HasUnfinished { key: group }, &[]);
         // Use the `locks` connection: an application's call is waiting for this check, so it must
-        // not queue behind worker requests or job listings on the other connections.
+        // not queue behind worker requests or job listings.
         Box::pin(self.database.locks.request(request, timeout))
     }
 
     fn lease(&self, request: &LeaseJobsRequest, timeout: Duration) -> Reply<LeasedJobs> {
         read(self.change(Request::lease(request), timeout), Leased::into_jobs)
+    }
+
+    fn sign_off(&self, worker_id: Uuid, timeout: Duration) -> Reply<()> {
+        self.change(Request::SignOff { worker_id }, timeout)
     }
 
     fn extend(&self, leases: &[(Uuid, Uuid)], lease: Duration, timeout: Duration) -> Reply<Vec<bool>> {

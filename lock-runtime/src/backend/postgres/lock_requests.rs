@@ -58,14 +58,20 @@ pub(super) enum Request<'a> {
         name: &'a str,
         kind: &'a str,
     },
+    ReadSchedule {
+        name: &'a str,
+    },
     WriteRecord {
         names: [&'a str; 1],
         kind: &'a str,
         number: u64,
         text: &'a str,
         retention_ms: u64,
+        ends_run: bool,
     },
-    Sweep,
+    Sweep {
+        from: String,
+    },
 }
 
 #[derive(Serialize)]
@@ -246,6 +252,7 @@ impl AcquireReply {
                     })
                 };
                 Some(Acquired::Refused(Refusal {
+                    turns: refusals.iter().map(|lock| lock.turns).max().unwrap_or(0),
                     holders: refusals.into_iter().map(holder).collect::<Option<_>>()?,
                     arrival: None,
                     request_number,
@@ -262,6 +269,8 @@ pub(super) struct Lock {
     name: String,
     value: String,
     remaining_ms: u64,
+    #[serde(default)]
+    turns: u32,
     #[serde(default)]
     holders: u64,
     #[serde(default)]

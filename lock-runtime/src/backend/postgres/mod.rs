@@ -3,6 +3,7 @@
 mod batcher;
 mod cancel;
 mod connection;
+mod connector;
 mod endpoint;
 mod error;
 #[cfg(feature = "queue")]
@@ -30,7 +31,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::batcher::{Batcher, Connector, PendingReply};
+use self::batcher::{Batcher, PendingReply};
+use self::connector::{Connector, Purpose};
 use self::endpoint::Endpoint;
 use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
 use self::statements::Encoded;
@@ -41,8 +43,8 @@ use crate::backend::settings::BackendSettings;
 use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
     BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordKind, Released,
-    Renewals, Renewed, ResultBackend, ScheduleBackend, SubscribeTo, Subscription, TimedRecord, admit, invalid,
-    renewed_together, retry_transient_if, runtime_ended,
+    Renewals, Renewed, ResultBackend, ScheduleBackend, SubscribeTo, Subscription, TimedRecord, TimedRecords, admit,
+    invalid, renewed_together, retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -76,11 +78,9 @@ struct Database {
     locks: Batcher,
     acquires: Semaphore,
     /// Runs renewals and deletes expired rows. These requests never wait for other transactions.
-    renewals: Batcher,
-    #[cfg(feature = "queue")]
+    renewals: Arc<Batcher>,
+    /// Runs the requests that can be slow: those for jobs, and listings.
     jobs: Batcher,
-    /// Runs list and count requests, which can be slow.
-    reports: Batcher,
     /// The task that runs `LISTEN`. The first subscription starts it.
     listener: OnceLock<AbortOnDropHandle<()>>,
     releases: ReleaseRetries,
@@ -117,8 +117,11 @@ impl Database {
         {
             let database = Arc::clone(self);
             background.spawn(async move {
-                let sweep = || database.renewals.request(Request::Sweep.into(), REPLY_TIMEOUT);
-                while sweep().await.is_ok_and(|has_more| has_more) {}
+                let mut cursor = Some("-infinity".to_owned());
+                while let Some(from) = cursor {
+                    let sweep = database.renewals.request(Request::Sweep { from }.into(), REPLY_TIMEOUT);
+                    cursor = sweep.await.ok().flatten();
+                }
             });
         }
     }
@@ -157,12 +160,10 @@ impl PostgresBackend {
             ..Connector::default()
         });
         let database = Database {
-            locks: Batcher::new(&connector),
+            locks: Batcher::new(&connector, Purpose::Locks),
             acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
-            renewals: Batcher::new(&connector),
-            #[cfg(feature = "queue")]
-            jobs: Batcher::new(&connector),
-            reports: Batcher::new(&connector),
+            renewals: Arc::new(Batcher::new(&connector, Purpose::Renewals)),
+            jobs: Batcher::new(&connector, Purpose::Jobs),
             releases: ReleaseRetries::new(connector.background.clone()),
             connector,
             listener: OnceLock::new(),
@@ -188,10 +189,12 @@ impl PostgresBackend {
         let deadline = self.deadline(timeout.max(patience + Duration::from_secs(1)))?;
         let retries = deadline.within(timeout * 3 / 4);
         // Retry a rejected login if there is a `credentials` function, because it may return a new
-        // password. Without such a function, the error is final.
+        // password. Without such a function, the error is final. On a full server, the other login
+        // may get a session to share.
         let policy = |error: &BackendError| {
             let may_recover = !error.kind.is_final() && error::wrong_part(error).is_some();
-            (may_recover && !retries.left().is_zero()).then_some(LOGIN_RETRY_DELAY)
+            let delay = LOGIN_RETRY_DELAY.mul_f64(0.5 + fastrand::f64());
+            ((may_recover || error::is_server_full(error)) && !retries.left().is_zero()).then_some(delay)
         };
         let connect = async |batcher: &Batcher| retry(&deadline, policy, || batcher.connect(deadline.left())).await;
         try_join(connect(&self.database.locks), connect(&self.database.renewals)).await?;
@@ -274,7 +277,7 @@ impl PostgresBackend {
             // Do not retry a write that may have run: the retry could delete a newer lock or cached
             // result.
             let may_repeat = |error: &BackendError| !is_write || error.applied != Applied::Unknown;
-            let batcher = if is_slow { &database.reports } else { &database.locks };
+            let batcher = if is_slow { &database.jobs } else { &database.locks };
             retry_transient_if(&deadline, may_repeat, || {
                 batcher.request(request.clone(), deadline.left())
             })
@@ -400,7 +403,8 @@ impl Backend for PostgresBackend {
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         let connector = &self.database.connector;
         if let Some(background) = connector.background.get() {
-            let listen = || AbortOnDropHandle::new(background.spawn(listener::run(Arc::clone(connector))));
+            let run = || listener::run(Arc::clone(connector), Arc::clone(&self.database.renewals));
+            let listen = || AbortOnDropHandle::new(background.spawn(run()));
             self.database.listener.get_or_init(listen);
         }
         connector.topics.subscribe(to)
@@ -476,6 +480,15 @@ impl ScheduleBackend for PostgresBackend {
         Box::pin(self.send(Request::ReadRecord { name, kind }, timeout).map_ok(parse))
     }
 
+    fn read<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, TimedRecords> {
+        let parse = |(now_ms, records): (u64, [Option<String>; 3])| (now_ms, records.map(|text| Record::parse(&text?)));
+        Box::pin(self.send(Request::ReadSchedule { name }, timeout).map_ok(parse))
+    }
+
+    fn changes(&self, name: &str) -> Option<Box<dyn Subscription>> {
+        Some(self.subscribe(SubscribeTo::Release(&format!("schedule {name}"))))
+    }
+
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
         let request = Request::WriteRecord {
             names: [name],
@@ -483,6 +496,7 @@ impl ScheduleBackend for PostgresBackend {
             number: record.number,
             text: &record.text,
             retention_ms: record.retention_ms,
+            ends_run: record.ends_run,
         };
         Box::pin(self.send::<IgnoredAny>(request, timeout).map_ok(drop))
     }
@@ -495,24 +509,31 @@ impl ScheduleBackend for PostgresBackend {
 
 #[cfg(feature = "__admin")]
 impl AllNamespaces for PostgresBackend {
-    fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
+    fn search(&self, wanted: Search<'_>) -> BoxStream<'static, BackendResult<SearchPage>> {
         use futures_util::stream::{StreamExt, TryStreamExt};
 
         let namespaces = stream::once(self.send_with_retries(Request::Register { namespace: None }, LIST_TIMEOUT));
         let namespaces = namespaces.map_ok(|namespaces| SearchPage {
             namespaces,
-            names: Vec::new(),
+            ..SearchPage::default()
         });
-        let locks = |held: Vec<HeldLock>| held.into_iter().map(|lock| lock.name).collect();
-        let names = match wanted {
-            Search::Namespaces => return Box::pin(namespaces),
-            Search::Everything => self.list("").map_ok(locks).boxed(),
-            Search::Schedules => stream::once(self.send_with_retries(Request::ListSchedules, LIST_TIMEOUT)).boxed(),
+        let schedules = stream::once(self.send_with_retries(Request::ListSchedules, LIST_TIMEOUT));
+        let schedules = schedules.map_ok(|schedules| SearchPage {
+            schedules,
+            ..SearchPage::default()
+        });
+        let locks = |held: Vec<HeldLock>| SearchPage {
+            names: held.into_iter().map(|lock| lock.name).collect(),
+            ..SearchPage::default()
         };
-        Box::pin(namespaces.chain(names.map_ok(|names| SearchPage {
-            namespaces: Vec::new(),
-            names,
-        })))
+        match wanted {
+            Search::Namespaces => namespaces.boxed(),
+            Search::Schedules => namespaces.chain(schedules).boxed(),
+            Search::Everything(prefix) => namespaces
+                .chain(schedules)
+                .chain(self.list(prefix).map_ok(locks))
+                .boxed(),
+        }
     }
 
     fn read<'a>(&'a self, _namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {

@@ -23,6 +23,8 @@ pub(super) struct Encoded {
     pub(super) json: String,
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
+    /// Requests that lock the job queue get their own batches, so that no listing holds that lock.
+    pub(super) locks_queue: bool,
     /// Notified when the request has been written to the socket. If set, the batcher sends the
     /// request without delay.
     pub(super) written: Option<Arc<Notify>>,

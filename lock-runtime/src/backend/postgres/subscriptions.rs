@@ -21,7 +21,7 @@ pub(super) struct Subscriptions {
     by_name: Mutex<HashMap<String, Weak<Notifier>>>,
     /// True while a `LISTEN` connection is open, so that notifications from other processes arrive.
     is_listening: AtomicBool,
-    /// Notified when a subscriber arrives, or waits again after a poll.
+    /// Notified when a topic gets its first subscriber, or one waits again after a poll.
     pub(super) used: Notify,
 }
 
@@ -36,6 +36,7 @@ impl Subscriptions {
         Box::new(TopicSubscription {
             messages: self.topic(name).subscribe(),
             topics: Arc::clone(self),
+            pings: !matches!(to, SubscribeTo::Release(_)),
         })
     }
 
@@ -44,7 +45,10 @@ impl Subscriptions {
         if by_name.len() == by_name.capacity() {
             by_name.retain(|_, topic| topic.strong_count() > 0);
         }
-        let topic = by_name.get(&name).and_then(Weak::upgrade).unwrap_or_default();
+        if let Some(topic) = by_name.get(&name).and_then(Weak::upgrade) {
+            return topic;
+        }
+        let topic = Arc::default();
         by_name.insert(name, Arc::downgrade(&topic));
         drop(by_name);
         self.used.notify_waiters();
@@ -105,11 +109,15 @@ fn parse_grant(note: &str) -> Option<Notification> {
 struct TopicSubscription {
     messages: NotifierSubscription,
     topics: Arc<Subscriptions>,
+    /// False for a periodic job, for which a ping would cost as much as the poll that it saves.
+    pings: bool,
 }
 
 impl Subscription for TopicSubscription {
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        self.topics.used.notify_waiters();
+        if self.pings {
+            self.topics.used.notify_waiters();
+        }
         self.messages.notified()
     }
 

@@ -22,9 +22,8 @@ use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::RESERVED_PREFIX;
 use crate::options::LockMode;
 
-/// The COUNT argument of each SCAN. With this value and a million locks, one SCAN was measured at
-/// 0.1 to 0.3 ms.
-const KEYS_PER_SCAN: u32 = 100;
+/// The COUNT argument of each SCAN. Such a SCAN blocks the server for about a millisecond.
+pub(super) const KEYS_PER_SCAN: u32 = 1_000;
 /// Listing reads at most this many bytes of each Redis key's value. A longer value cannot belong to
 /// a lock.
 const MAX_VALUE_BYTES: u32 = 1_024;
@@ -265,20 +264,19 @@ impl Scan {
     }
 }
 
-/// Drops duplicate names and empty pages.
+/// Drops duplicate names.
 pub(super) fn new_names(
     names: BoxStream<'static, BackendResult<Vec<String>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
     // Remember a hash of each name instead of the name, because there may be millions.
     let (hasher, mut seen) = (RandomState::new(), HashSet::new());
-    let new = names.map_ok(move |mut page| {
+    Box::pin(names.map_ok(move |mut page| {
         page.retain(|name| seen.insert(hasher.hash_one(name)));
         page
-    });
-    Box::pin(new.try_filter(|page| std::future::ready(!page.is_empty())))
+    }))
 }
 
-fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     let mut pattern = String::with_capacity(text.len());
     for char in text.chars() {
         if matches!(char, '*' | '?' | '[' | ']' | '\\') {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::stream::{BoxStream, TryStreamExt};
 
 use super::RedisBackend;
-use super::admin::new_names;
+use super::admin::{KEYS_PER_SCAN, escape, new_names};
 use super::client::batch::command;
 use crate::backend::{
     AllNamespaces, Backend, BackendFuture, BackendResult, HeldLock, REPLY_TIMEOUT, Search, SearchPage,
@@ -15,17 +15,16 @@ use crate::key::RESERVED_PREFIX;
 
 const SIGNS_OF_USE: [&str; 3] = ["fence", "schedule:", "{queue:"];
 
-pub(super) fn pattern(wanted: Search) -> String {
+pub(super) fn pattern(wanted: Search<'_>) -> String {
     match wanted {
         // A pattern has no alternatives, so match the first three letters of `SIGNS_OF_USE`.
         Search::Namespaces => format!("*{RESERVED_PREFIX}[fs{{][ecq][nhu]*"),
         Search::Schedules => format!("*{RESERVED_PREFIX}schedule:*"),
-        Search::Everything => "*".to_owned(),
+        Search::Everything(prefix) => format!("{}*", escape(prefix)),
     }
 }
 
 pub(super) fn pages(
-    wanted: Search,
     scan: BoxStream<'static, BackendResult<Vec<String>>>,
 ) -> BoxStream<'static, BackendResult<SearchPage>> {
     let namespace = |name: &String| {
@@ -35,20 +34,19 @@ pub(super) fn pages(
     };
     let lock_of_record = |name: &String| {
         let (namespace, helper_key) = name.split_once(RESERVED_PREFIX)?;
-        Some([namespace, helper_key.split_once("}:")?.1].concat())
+        Some([namespace, helper_key.strip_prefix("schedule:")?.split_once("}:")?.1].concat())
     };
     Box::pin(scan.map_ok(move |names| SearchPage {
         namespaces: names.iter().filter_map(namespace).collect(),
-        names: match wanted {
-            Search::Schedules => names.iter().filter_map(lock_of_record).collect(),
-            Search::Namespaces | Search::Everything => names,
-        },
+        schedules: names.iter().filter_map(lock_of_record).collect(),
+        names,
+        scanned: KEYS_PER_SCAN.into(),
     }))
 }
 
 impl AllNamespaces for RedisBackend {
-    fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
-        pages(wanted, new_names(self.scan_keys(pattern(wanted))))
+    fn search(&self, wanted: Search<'_>) -> BoxStream<'static, BackendResult<SearchPage>> {
+        pages(new_names(self.scan_keys(pattern(wanted))))
     }
 
     fn has_fences<'a>(&'a self, name: &'a str) -> BackendFuture<'a, bool> {

@@ -47,6 +47,7 @@ pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquir
         (b"cached", record) => Acquired::Cached(record.first().and_then(text).map(Into::into)),
         (b"refused" | UNQUEUED, [Value::Int(arrival), holders @ ..]) => Acquired::Refused(Refusal {
             request_number: None,
+            turns: 0,
             holders: holders
                 .chunks(3)
                 .map(holder)

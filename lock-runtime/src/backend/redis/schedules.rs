@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::scripts::{READ_RECORD, WRITE_RECORD};
 use super::{RedisBackend, reply};
-use crate::backend::{BackendFuture, NewRecord, RecordKind, ScheduleBackend, TimedRecord};
+use crate::backend::{BackendFuture, NewRecord, RecordKind, ScheduleBackend, Subscription, TimedRecord};
 
 impl ScheduleBackend for RedisBackend {
     fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
@@ -15,10 +15,15 @@ impl ScheduleBackend for RedisBackend {
         })
     }
 
+    fn changes(&self, name: &str) -> Option<Box<dyn Subscription>> {
+        Some(Box::new(self.subscribe_release(name)))
+    }
+
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(async move {
             let script = WRITE_RECORD.keys(1).arg(self.names().record(record.kind, name));
             let script = script.arg((record.number, &record.text, record.retention_ms));
+            let script = script.arg(record.ends_run.then(|| self.names().free_channel(name)));
             let deadline = self.deadline(timeout)?;
             self.0.topology.run(name, &script, &deadline).await.map(drop)
         })

@@ -315,6 +315,14 @@ pub(super) struct ChannelSubscription {
 }
 
 impl Subscription for ChannelSubscription {
+    fn coverage(&self) -> Coverage {
+        if self.subscriptions.is_confirmed(&self.name) {
+            Coverage::ThisLibrary
+        } else {
+            Coverage::OwnProcess
+        }
+    }
+
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             while !self.subscriptions.is_confirmed(&self.name) {
@@ -352,11 +360,7 @@ pub(super) struct ClaimSubscription {
 
 impl Subscription for ClaimSubscription {
     fn coverage(&self) -> Coverage {
-        if self.channel.subscriptions.is_denied.load(Ordering::Relaxed) {
-            Coverage::OwnProcess
-        } else {
-            Coverage::ThisLibrary
-        }
+        self.channel.coverage()
     }
 
     fn ready(&mut self) -> BoxFuture<'_, ()> {

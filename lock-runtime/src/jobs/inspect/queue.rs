@@ -257,7 +257,7 @@ impl Queue {
     }
 
     async fn until_ended(&self, client: &JobClient, ticket: Ticket) -> Result<JobOutcome, LockError> {
-        let channel = client.store.end_channel(ticket.0);
+        let channel = client.store.channel_of(ticket.0);
         let mut subscription = client.context.backend.subscribe(SubscribeTo::Jobs(&channel));
         // Subscribe before reading the state, so that the job's end notification cannot be missed.
         // If the subscription fails, the loop still polls.

@@ -168,7 +168,8 @@ impl Worker {
     /// PostgreSQL, and never on `memory://`.
     ///
     /// PostgreSQL announces no job that is enqueued in your transaction, and none at all through a
-    /// pooler without a `notifications_url`. A long interval also slows down the queue's metrics.
+    /// pooler without a `notifications_url`. After a worker was killed or frozen, a job may also
+    /// wait this long. A long interval slows down the queue's metrics too.
     ///
     /// ```
     /// use std::time::Duration;

@@ -8,8 +8,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use uuid::Uuid;
 
 use super::execute::{WorkerContext, run_job};
@@ -18,7 +21,7 @@ use super::slots::{Reserved, Slots};
 use super::telemetry;
 use super::turn::Turn;
 use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, UnsupportedJob};
-use crate::backend::{BackendResult, BoxFuture, SubscribeTo};
+use crate::backend::{BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
@@ -37,6 +40,7 @@ const FULL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The timeout for each step of stopping a worker: aborting bodies, and storing results.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const SIGN_OFF_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long compensations may run after the grace period.
 const COMPENSATION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -59,9 +63,14 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     let mut tasks: Vec<(Weak<Turn>, AbortHandle)> = Vec::new();
     let mut stop = pin!(stop);
     let mut poller = Poller::new(&leases, &context, &slots, &settings);
+    let own_channel = leases.client.store.channel_of(poller.worker_id);
+    let mut own = manager.backend.subscribe(SubscribeTo::Jobs(&own_channel));
+    let stopped = manager.shutdown_started.child_token();
+    let signed_off = poller.sign_off_when(stopped.clone());
+    let stopped = stopped.drop_guard();
     // Wait for the subscription before the first poll. Otherwise the worker could miss the
     // notification for a job that is enqueued right after that poll.
-    if timeout(Duration::from_millis(500), subscription.ready()).await.is_err() {
+    if timeout(Duration::from_millis(500), own.ready()).await.is_err() {
         tracing::debug!("the worker is not subscribed to new jobs yet, so it polls at intervals");
     }
     loop {
@@ -87,9 +96,15 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
             }
             () = slots.freed() => poller.poll_now(),
             _ = subscription.notified(), if room > 0 => poller.poll_soon(),
-            () = until(next_poll) => poller.poll(),
+            // A worker without room polls too, which wakes the next one.
+            _ = own.notified() => {
+                poller.poll_soon();
+                poller.next_without_room = poller.not_before;
+            }
+            () = until(next_poll) => poller.poll(own.coverage()),
         }
     }
+    drop(stopped);
     leases.stop();
     // Wait for the polls in flight, and discard their replies. A reply may contain newly leased
     // jobs, and dropping it puts those jobs back in the queue.
@@ -120,6 +135,7 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     if timeout(LAST_REQUEST_TIMEOUT, leases.wait_settled()).await.is_err() {
         tracing::warn!("the worker stopped before it could save the outcome of some jobs; those jobs may run again");
     }
+    drop(signed_off.await);
 }
 
 async fn join_all(running: &mut JoinSet<()>) {
@@ -157,6 +173,8 @@ struct Poller<'a> {
     /// `None` if notifications and replies announce every job.
     interval: Option<Duration>,
     in_flight: FuturesUnordered<BoxFuture<'a, (Poll, BackendResult<PollReply>)>>,
+    /// Counts the polls in flight, which go on in the background if the worker is dropped.
+    requests: TaskTracker,
     next: Option<Instant>,
     /// When to poll if the worker has no room for more jobs. That poll asks for no jobs, and only
     /// tells the backend that the worker is alive.
@@ -189,6 +207,7 @@ impl<'a> Poller<'a> {
             concurrency: settings.concurrency,
             interval: settings.poll_interval.or_else(|| leases.client.store.poll_interval()),
             in_flight: FuturesUnordered::new(),
+            requests: TaskTracker::new(),
             next: Some(now),
             next_without_room: now,
             not_before: now,
@@ -198,6 +217,20 @@ impl<'a> Poller<'a> {
             retry_delays: Box::new(doubling_delays()),
             outage: None,
         }
+    }
+
+    /// Signs the worker off after its last poll. A shutdown waits for that.
+    fn sign_off_when(&self, stopped: CancellationToken) -> JoinHandle<()> {
+        let (client, requests, id) = (self.leases.client.clone(), self.requests.clone(), self.worker_id);
+        let unfinished = client.context.tasks.token();
+        self.leases.client.background.spawn(async move {
+            stopped.cancelled().await;
+            requests.close();
+            requests.wait().await;
+            // If this fails, one job may wait for a poll.
+            drop(client.store.sign_off(id, SIGN_OFF_TIMEOUT).await);
+            drop(unfinished);
+        })
     }
 
     /// Returns the time of the next poll, or `None` if it must wait for a reply or a
@@ -234,12 +267,16 @@ impl<'a> Poller<'a> {
         }
     }
 
-    fn poll(&mut self) {
+    fn poll(&mut self, coverage: Coverage) {
         let (leases, is_repeated) = (self.leases, !self.unanswered.is_empty());
-        let (request, reserved) = self.unanswered.pop_front().unwrap_or_else(|| {
+        let (mut request, reserved) = self.unanswered.pop_front().unwrap_or_else(|| {
             let reserved = self.slots.reserve(JOBS_PER_POLL);
             (self.request(reserved.len()), reserved)
         });
+        // The backend extends this time when half of it has passed.
+        let idle_for = self.interval.map(|interval| (interval + FULL_POLL_INTERVAL) * 2);
+        request.idle_for = idle_for.filter(|_| coverage != Coverage::OwnProcess);
+        let in_flight = self.requests.token();
         self.next = self.interval.map(|interval| Instant::now() + interval);
         self.next_without_room = Instant::now() + FULL_POLL_INTERVAL;
         self.in_flight.push(Box::pin(async move {
@@ -249,7 +286,7 @@ impl<'a> Poller<'a> {
                 // returns their jobs to the queue.
                 leases.extend_all().await;
             }
-            let reply = lease_jobs(leases, request.clone()).await;
+            let reply = lease_jobs(leases, request.clone(), in_flight).await;
             ((request, reserved), reply)
         }));
     }
@@ -319,6 +356,7 @@ impl<'a> Poller<'a> {
             lease: self.leases.lease,
             worker: self.leases.client.context.owner.to_string(),
             worker_id: self.worker_id,
+            idle_for: None,
             last_checked,
             check_limit,
             supported,
@@ -342,10 +380,14 @@ impl<'a> Poller<'a> {
 
 /// Leases jobs. Cancel safe: if this future is dropped, a background task still receives the reply
 /// and returns the jobs to the queue.
-async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> BackendResult<PollReply> {
+async fn lease_jobs(
+    leases: &Arc<JobLeases>,
+    request: LeaseJobsRequest,
+    in_flight: TaskTrackerToken,
+) -> BackendResult<PollReply> {
     let (owner, sent) = (Arc::clone(leases), leases.client.background.clock.now());
     // A shutdown must wait for the reply, so that its jobs are returned.
-    let unfinished = leases.client.context.tasks.token();
+    let unfinished = (leases.client.context.tasks.token(), in_flight);
     let reply = leases.client.request_with(
         CALLER_TIMEOUT,
         move |store, timeout| store.lease(&request, timeout),

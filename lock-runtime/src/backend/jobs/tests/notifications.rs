@@ -21,7 +21,7 @@ impl StoreFixture {
     }
 
     async fn subscribe_end(&self, id: Uuid) -> Box<dyn Subscription> {
-        self.subscribe(&self.store.end_channel(id)).await
+        self.subscribe(&self.store.channel_of(id)).await
     }
 }
 

@@ -77,7 +77,7 @@ impl MemoryJobBackend {
             self.locks.notify(&self.channel);
         }
         for id in notifications.ended {
-            self.locks.notify(&self.end_channel(id));
+            self.locks.notify(&self.channel_of(id));
         }
         ready(Ok(reply))
     }

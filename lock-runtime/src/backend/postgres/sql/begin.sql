@@ -7,6 +7,9 @@ DECLARE
   callers_lock_timeout text := current_setting('lock_timeout');
   give_up_at timestamptz := statement_timestamp()
     + coalesce(nullif(current_setting('distributed_lock.retry_for', true), ''), '1 min')::interval;
+  known_routines oid[] := ARRAY(SELECT oid FROM pg_proc
+    WHERE pronamespace = to_regnamespace('distributed_lock'));
+  command text;
 BEGIN <<attempts>> LOOP BEGIN
 
 -- Serializes application instances that start at the same time.

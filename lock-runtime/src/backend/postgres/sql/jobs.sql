@@ -52,9 +52,37 @@ RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   of_scheduled integer := CASE state WHEN 'scheduled' THEN change ELSE 0 END;
 BEGIN
-  INSERT INTO namespace VALUES (queue, change - of_scheduled, of_scheduled)
-  ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + excluded.jobs,
-    scheduled = namespace.scheduled + excluded.scheduled;
+  IF state = 'dead' THEN
+    UPDATE expiring_value SET value = value::bigint + change
+    WHERE kind = 'dead jobs' AND key = queue AND until > clock_timestamp();
+    RETURN;
+  END IF;
+  -- As in `wait`, avoid ON CONFLICT DO UPDATE.
+  LOOP
+    UPDATE namespace SET jobs = jobs + change - of_scheduled, scheduled = scheduled + of_scheduled
+    WHERE name = queue;
+    EXIT WHEN FOUND;
+    INSERT INTO namespace VALUES (queue) ON CONFLICT DO NOTHING;
+  END LOOP;
+END $$;
+
+-- Wakes the idle worker whose row expires first, so that all take turns. Returns false without one.
+CREATE OR REPLACE FUNCTION distributed_lock.wake_worker(queue text)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  woken text := (SELECT (array_agg(key ORDER BY until))[1] FROM expiring_value
+    WHERE kind = 'idle ' || queue AND until > clock_timestamp());
+BEGIN
+  DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = woken;
+  PERFORM notify('job ' || woken) WHERE FOUND;
+  RETURN FOUND;
+END $$;
+
+-- Announces a job that is due. Workers that do not sign on as idle hear of it if no other does.
+CREATE OR REPLACE FUNCTION distributed_lock.announce_due(queue text)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM notify('jobs ' || queue) WHERE NOT wake_worker(queue);
 END $$;
 
 -- Returns the position of the group's first scheduled job behind `after` whose time has come.
@@ -81,26 +109,22 @@ BEGIN
 END $$;
 
 -- Adds a new job to its namespace's job count, and clears `is_new`. If the job's group has no job
--- marked `is_first`, `promote` marks one, and the workers are woken to run it.
+-- marked `is_first`, `promote` marks one, and a worker is woken to run it.
 CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   admitted record;
-  must_notify boolean;
 BEGIN
   UPDATE job SET is_new = false WHERE id = job_id
   RETURNING namespace, job_group, state INTO admitted;
   PERFORM add_to_count(admitted.namespace, admitted.state, 1);
   IF admitted.state = 'scheduled' THEN
     -- The workers sleep until the earliest time that they know.
-    must_notify := (SELECT id = job_id OR is_new FROM job
+    PERFORM notify('jobs ' || admitted.namespace) WHERE (SELECT id = job_id OR is_new FROM job
       WHERE namespace = admitted.namespace AND state = 'scheduled'
       ORDER BY state_at, position, stored_at LIMIT 1);
-  ELSE
-    must_notify := promote(admitted.job_group, clock);
-  END IF;
-  IF must_notify THEN
-    PERFORM notify('jobs ' || admitted.namespace);
+  ELSIF promote(admitted.job_group, clock) THEN
+    PERFORM announce_due(admitted.namespace);
   END IF;
 END $$;
 
@@ -128,11 +152,12 @@ BEGIN
     UPDATE job SET state = 'dead', state_at = clock_timestamp(), job_group = NULL, is_first = false,
       is_new = false, ready_at = NULL,
       tried = j.tried, cause = j.cause, error = j.error WHERE id = j.id;
+    PERFORM add_to_count(j.namespace, 'dead', 1);
   ELSE
     DELETE FROM job WHERE id = j.id;
     PERFORM set_value('job end ' || j.namespace, j.id::text, outcome, '10 minutes');
   END IF;
-  IF j.state <> 'dead' AND NOT j.is_new THEN
+  IF NOT j.is_new THEN
     PERFORM add_to_count(j.namespace, j.state, -1);
   END IF;
   PERFORM notify('job ' || j.id);
@@ -151,6 +176,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.append(job_id uuid, due timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
+  PERFORM CASE WHEN NOT is_new THEN add_to_count(namespace, state, -1) END FROM job WHERE id = job_id;
   UPDATE job SET state = 'waiting', state_at = due, due_at = due,
     job_group = group_name(namespace, namespace || key),
     position = CASE state WHEN 'dead' THEN next_position() ELSE position END,
@@ -239,9 +265,7 @@ BEGIN
   END IF;
   FOREACH j IN ARRAY dying LOOP
     dead := dead || describe_job(j, clock);
-    IF end_job(j, 'dead') THEN
-      PERFORM notify('jobs ' || queue);
-    END IF;
+    PERFORM end_job(j, 'dead');
   END LOOP;
   RETURN dead;
 END $$;
@@ -266,14 +290,11 @@ BEGIN
   -- Stop admitting jobs when enough can be leased. In a burst, more would delay all other requests.
   room := cardinality(tokens);
   FOR admitted IN
-    SELECT id, is_new, due_at FROM job WHERE namespace = queue AND state = 'scheduled'
+    SELECT id, due_at FROM job WHERE namespace = queue AND state = 'scheduled'
       AND state_at <= clock AND is_free(tableoid, ctid, xmax)
     ORDER BY state_at, position, stored_at LIMIT max_admitted
   LOOP
     EXIT WHEN room = 0;
-    IF NOT admitted.is_new THEN
-      PERFORM add_to_count(queue, 'scheduled', -1);
-    END IF;
     PERFORM append(admitted.id, admitted.due_at);
     room := room - (SELECT count(*) FILTER (WHERE is_first) FROM job WHERE id = admitted.id);
   END LOOP;
@@ -318,16 +339,50 @@ BEGIN
     bytes_left := bytes_left - octet_length(j.payload);
     EXIT WHEN bytes_left <= 0;
   END LOOP;
-  RETURN jsonb_build_object('leased', leased, 'dead', dead, 'unsupported', unsupported,
-    'next_ms', to_ms(least(
-      (SELECT clock FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
-        ORDER BY first_due_at LIMIT 1),
-      (SELECT state_at FROM job WHERE namespace = queue AND state = 'scheduled'
-        AND is_free(tableoid, ctid, xmax) ORDER BY state_at LIMIT 1),
-      (SELECT ready_at FROM job WHERE namespace = queue AND ready_at IS NOT NULL
-        AND is_free(tableoid, ctid, xmax) ORDER BY ready_at LIMIT 1),
-      (SELECT state_at FROM job WHERE namespace = queue AND state = 'running'
-        AND (state_at > clock OR may_expire(id, token)) ORDER BY state_at LIMIT 1)) - clock + '999 us'));
+  RETURN jsonb_build_object('leased', leased, 'dead', dead, 'unsupported', unsupported);
+END $$;
+
+-- Returns when there may be a job to lease, or NULL if waiting alone brings none.
+CREATE OR REPLACE FUNCTION distributed_lock.next_job_at(queue text, clock timestamptz)
+RETURNS timestamptz LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN least(
+    (SELECT clock FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
+      ORDER BY first_due_at LIMIT 1),
+    (SELECT state_at FROM job WHERE namespace = queue AND state = 'scheduled'
+      AND is_free(tableoid, ctid, xmax) ORDER BY state_at LIMIT 1),
+    (SELECT ready_at FROM job WHERE namespace = queue AND ready_at IS NOT NULL
+      AND is_free(tableoid, ctid, xmax) ORDER BY ready_at LIMIT 1),
+    (SELECT state_at FROM job WHERE namespace = queue AND state = 'running'
+      AND (state_at > clock OR may_expire(id, token)) ORDER BY state_at LIMIT 1));
+END $$;
+
+-- Answers a worker's poll. If the worker has slots left, it counts as idle for `idle_ms`.
+CREATE OR REPLACE FUNCTION distributed_lock.poll_jobs(request jsonb, queue text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  next_at timestamptz := next_job_at(queue, clock);
+  idle_for interval := from_ms((request->>'idle_ms')::bigint);
+  reply jsonb := '{"leased": [], "dead": [], "unsupported": []}';
+BEGIN
+  -- Most polls find nothing. A running job matters, because this poll may be a resent one.
+  IF next_at <= clock OR EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'running')
+    OR EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported')
+  THEN
+    reply := lease_jobs(request, queue, clock);
+    next_at := next_job_at(queue, clock);
+  END IF;
+  IF idle_for IS NULL OR jsonb_array_length(reply->'leased') = jsonb_array_length(request->'tokens') THEN
+    DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = request->>'worker_id';
+  ELSIF NOT EXISTS (SELECT FROM expiring_value WHERE kind = 'idle ' || queue
+    AND key = request->>'worker_id' AND until > clock_timestamp() + idle_for / 2)
+  THEN
+    PERFORM set_value('idle ' || queue, request->>'worker_id', '', idle_for);
+  END IF;
+  IF next_at <= clock_timestamp() THEN
+    PERFORM wake_worker(queue);
+  END IF;
+  RETURN reply || jsonb_build_object('next_ms', to_ms(next_at - clock + '999 us'));
 END $$;
 
 -- Stores the result of a leased job. Returns 'settled', 'exhausted' or 'not leased'.
@@ -385,8 +440,11 @@ BEGIN
           WHERE kind = 'worker ' || j.namespace))
     WHERE id = j.id;
   END CASE;
-  IF has_ready THEN
+  -- Each worker must learn the time of a retry, and check whether it supports a job.
+  IF result IN ('retry', 'postponed', 'unsupported') THEN
     PERFORM notify('jobs ' || j.namespace);
+  ELSIF has_ready THEN
+    PERFORM announce_due(j.namespace);
   END IF;
   RETURN CASE result WHEN 'exhausted' THEN result ELSE 'settled' END;
 END $$;
@@ -432,7 +490,9 @@ BEGIN
     END IF;
   END IF;
   RETURN jsonb_build_array(
-    ARRAY[due + overdue, delayed, running, unsupported, count_state(queue, 'dead'),
+    ARRAY[due + overdue, delayed, running, unsupported,
+      coalesce((SELECT value::bigint FROM expiring_value
+        WHERE kind = 'dead jobs' AND key = queue AND until > clock_timestamp()), count_state(queue, 'dead')),
       all_scheduled - overdue],
     to_ms(clock - (SELECT min(oldest.state_at) FROM unnest(ARRAY['waiting', 'scheduled']) wanted,
       LATERAL (SELECT state_at FROM job WHERE namespace = queue AND state = wanted
@@ -527,7 +587,9 @@ BEGIN
   WHEN 'has_unfinished' THEN
     RETURN to_jsonb(EXISTS (SELECT FROM job WHERE job_group = its_group)
       OR first_overdue(its_group) IS NOT NULL);
-  WHEN 'lease' THEN RETURN lease_jobs(request, queue, clock);
+  WHEN 'sign_off' THEN
+    DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = request->>'worker_id';
+    PERFORM announce_due(queue) WHERE next_job_at(queue, clock) <= clock;
   WHEN 'extend' THEN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
       -- As in `renew`, a stalled extension must not undo a later one.
@@ -556,7 +618,14 @@ BEGIN
     RETURN to_jsonb(FOUND);
   WHEN 'settle' THEN RETURN to_jsonb(settle(request, j, clock));
   WHEN 'announce' THEN PERFORM notify('jobs ' || queue, left(request->>'change', 1000));
-  WHEN 'count' THEN RETURN count_jobs(queue, clock);
+  WHEN 'count' THEN
+    -- Many dead letters are counted once, and `add_to_count` then keeps the number exact.
+    IF get_value('dead jobs', queue) IS NULL AND count_state(queue, 'dead', 1000) = 1000 THEN
+      IF pg_try_advisory_xact_lock(1819239275, hashtext('jobs ' || queue)) THEN
+        PERFORM set_value('dead jobs', queue, count_state(queue, 'dead')::text, '10 minutes');
+      END IF;
+    END IF;
+    RETURN count_jobs(queue, clock);
   WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
   WHEN 'list_group' THEN
     RETURN list_group(its_group, (request->'limit')::bigint, clock);
@@ -569,7 +638,7 @@ BEGIN
       outcome := 'cancelled';
       PERFORM end_lease(j, 'ended');
       IF end_job(j, outcome) THEN
-        PERFORM notify('jobs ' || queue);
+        PERFORM announce_due(queue);
       END IF;
     ELSIF outcome IS NULL AND request->>'do' = 'withdraw' THEN
       PERFORM set_value('job end ' || queue, request->>'id', 'cancelled', '10 minutes');

@@ -296,7 +296,7 @@ BEGIN
     PERFORM start_waiter_ttls(lock_name, clock, arrival, own);
   END IF;
   RETURN jsonb_build_object(
-    'name', lock_name,
+    'name', lock_name, 'turns', ahead.count / room,
     'value', coalesce((SELECT value FROM holders(lock_name) ORDER BY fence LIMIT 1), ahead.value),
     'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end
       ELSE coalesce(held.first_end, ahead.first_end) END, clock),
@@ -313,28 +313,33 @@ RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
 -- Adds the claim to a lock's wait queue. If the claim is already there, updates its row but keeps
--- its position. `WHERE NOT EXISTS` skips that update if nothing has changed except the request's
--- number and the timestamp in `value`.
+-- its position. It writes nothing if only the request's number and the timestamp in `value` differ.
+--
+-- ON CONFLICT DO UPDATE would leave `xmax` set, so each poll would run `is_locked` for each waiter.
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz,
   deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  own uuid := request->>'token';
+  position_ttl interval := from_ms((request->'position_ms')::bigint);
+  is_same boolean;
 BEGIN
-  INSERT INTO waiter
-  SELECT lock_name, (request->>'token')::uuid, request->>'value', request->>'mode',
-    (request->'max_holders')::bigint, (request->'calls')::bigint, arrival, deadline,
-    greatest(epoch_us(clock_timestamp()), horizon_of(lock_name)),
-    from_ms((request->'position_ms')::bigint), request->'grant_terms',
-    (request->'request_number')::bigint, request->'is_asleep' = 'true'
-  WHERE NOT EXISTS (
-    SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
-      AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline
-      AND ttl = from_ms((request->'position_ms')::bigint)
-      AND grant_terms IS NOT DISTINCT FROM request->'grant_terms'
-      AND is_asleep = (request->'is_asleep' = 'true')
-      AND split_part(value, chr(9), 2) = split_part(request->>'value', chr(9), 2))
-  ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until,
-    ttl = excluded.ttl, value = excluded.value, grant_terms = excluded.grant_terms,
-    request_number = excluded.request_number, is_asleep = excluded.is_asleep;
+  SELECT calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline
+    AND ttl = position_ttl AND grant_terms IS NOT DISTINCT FROM request->'grant_terms'
+    AND is_asleep = (request->'is_asleep' = 'true')
+    AND split_part(value, chr(9), 2) = split_part(request->>'value', chr(9), 2)
+  INTO is_same FROM waiter WHERE name = lock_name AND token = own;
+  IF NOT FOUND THEN
+    INSERT INTO waiter VALUES (lock_name, own, request->>'value', request->>'mode',
+      (request->'max_holders')::bigint, (request->'calls')::bigint, arrival, deadline,
+      greatest(epoch_us(clock_timestamp()), horizon_of(lock_name)), position_ttl,
+      request->'grant_terms', (request->'request_number')::bigint, request->'is_asleep' = 'true');
+  ELSIF is_same IS NOT TRUE THEN
+    UPDATE waiter SET calls = (request->'calls')::bigint, until = deadline, ttl = position_ttl,
+      value = request->>'value', grant_terms = request->'grant_terms',
+      request_number = (request->'request_number')::bigint, is_asleep = request->'is_asleep' = 'true'
+    WHERE name = lock_name AND token = own;
+  END IF;
 END $$;
 
 -- Returns true if the search for holders and waiters that began at `started` took ten times the
@@ -535,7 +540,9 @@ RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF EXISTS (SELECT FROM waiters(lock_name)) THEN
     PERFORM start_waiter_ttls(lock_name, clock);
-    IF EXISTS (SELECT FROM expiring_value WHERE kind = 'result' AND key = lock_name AND until > clock) THEN
+    IF EXISTS (SELECT FROM expiring_value
+      WHERE kind = 'result' AND key = lock_name AND until > clock_timestamp())
+    THEN
       -- Wake all waiters, so that they read the result now instead of one after the other.
       PERFORM notify('waiter ' || token) FROM waiters(lock_name);
     ELSE
@@ -697,7 +704,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.result_remaining(lock_name text, clo
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (SELECT to_jsonb(to_ms(until - clock)) FROM expiring_value
-    WHERE kind = 'result' AND key = lock_name AND until > clock);
+    WHERE kind = 'result' AND key = lock_name AND until > clock_timestamp());
 END $$;
 
 -- Replaces a periodic job's record, unless the stored record has the same or a larger number.
@@ -714,16 +721,17 @@ BEGIN
   PERFORM set_value(request->>'kind', lock_name,
     concat_ws(' ', request->>'number', epoch_us(clock) / 1000, request->>'text'),
     from_ms((request->'retention_ms')::bigint));
+  PERFORM notify('schedule ' || lock_name) WHERE request->'ends_run' = 'true';
   RETURN 'true';
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
-  -- Delete the result only if it has not expired (`until > clock`). A new call's open transaction
+  -- Delete the result only if it has not expired. A new call's open transaction
   -- may be overwriting an expired row, and the DELETE would wait for that transaction.
   DELETE FROM expiring_value WHERE kind = coalesce(request->>'kind', 'result')
-    AND key = request->'names'->>0 AND until > clock;
+    AND key = request->'names'->>0 AND until > clock_timestamp();
   RETURN to_jsonb(FOUND);
 END $$;
 

@@ -306,10 +306,16 @@ BEGIN
     WHEN 'read_record' THEN
       reply :=
         jsonb_build_array(epoch_us(clock) / 1000, get_value(request->>'kind', request->>'name'));
+    WHEN 'read_schedule' THEN
+      reply := jsonb_build_array(epoch_us(clock) / 1000, ARRAY(
+        SELECT get_value(kind, request->>'name') FROM unnest('{schedule,success,attempt}'::text[]) kind));
     WHEN 'list_schedules' THEN
       reply := to_jsonb(ARRAY(SELECT key FROM expiring_value WHERE kind = 'schedule'));
     WHEN 'register' THEN reply := register(request);
-    WHEN 'sweep' THEN reply := sweep(clock);
+    WHEN 'sweep' THEN
+      reply := to_jsonb(sweep_from(coalesce(request->>'from', '-infinity')::timestamptz, clock));
+      -- Clients before version 16 only ask whether more rows remain.
+      reply := CASE WHEN request ? 'from' THEN reply ELSE to_jsonb(reply IS NOT NULL) END;
     ELSE
       must_flush := true;
       reply := CASE request->>'do'
@@ -319,6 +325,7 @@ BEGIN
         WHEN 'recall' THEN to_jsonb(get_value(request->>'kind', request->>'key'))
         WHEN 'write_record' THEN write_record(request, clock)
         WHEN 'forget' THEN forget(request, clock)
+        WHEN 'lease' THEN poll_jobs(request, request->>'namespace', clock)
         ELSE apply_to_jobs(request, clock)
       END;
     END CASE;
@@ -349,6 +356,8 @@ AS $$ SELECT greatest(0, floor(extract(epoch FROM $1) * 1000))::bigint $$;
 CREATE OR REPLACE FUNCTION distributed_lock.epoch_us(timestamptz) RETURNS bigint LANGUAGE sql STABLE
 AS $$ SELECT (extract(epoch FROM $1) * 1000000)::bigint $$;
 
+-- A lookup by key must compare `until` with `clock_timestamp()`, which no index can serve. With a
+-- variable, a plan from when the table was empty may search the index on `until`.
 CREATE OR REPLACE FUNCTION distributed_lock.get_value(text, text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (SELECT value FROM expiring_value WHERE kind = $1 AND key = $2 AND until > clock_timestamp());
@@ -376,16 +385,21 @@ BEGIN
 END $$;
 
 -- Deletes expired rows. It stops early, so as not to delay the renewals on the same connection, and
--- returns true if more expired rows may remain.
-CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz)
-RETURNS jsonb LANGUAGE plpgsql AS $$
+-- returns where to go on, or NULL at the end. A search from the start of the index would pass all
+-- rows that were deleted since the last VACUUM.
+CREATE OR REPLACE FUNCTION distributed_lock.sweep_from(reached timestamptz, clock timestamptz)
+RETURNS timestamptz LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text;
   swept integer := 0;
 BEGIN
   LOOP
-    DELETE FROM expiring_value WHERE ctid = ANY (ARRAY(SELECT ctid FROM expiring_value
-      WHERE until < clock ORDER BY until LIMIT 20 FOR UPDATE SKIP LOCKED));
+    WITH gone AS (
+      DELETE FROM expiring_value WHERE ctid = ANY (ARRAY(SELECT ctid FROM expiring_value
+        WHERE until >= reached AND until < clock ORDER BY until LIMIT 20 FOR UPDATE SKIP LOCKED))
+      RETURNING until)
+    SELECT max(until) INTO reached FROM gone HAVING count(*) > 0;
+    reached := coalesce(reached, clock);
     IF NOT FOUND THEN
       -- Old horizons are safe to delete: `acquire` creates a new one when a search is slow.
       DELETE FROM horizon WHERE ctid = ANY (ARRAY(SELECT ctid FROM horizon
@@ -393,7 +407,7 @@ BEGIN
     END IF;
     EXIT WHEN NOT FOUND;
     IF clock_timestamp() > clock + '10 ms' THEN
-      RETURN 'true';
+      RETURN reached;
     END IF;
   END LOOP;
   FOR lock_name IN
@@ -408,6 +422,6 @@ BEGIN
       swept := swept + (NOT EXISTS (SELECT FROM holders(lock_name)))::integer;
     END IF;
   END LOOP;
-  RETURN to_jsonb(swept > 0);
+  RETURN CASE WHEN swept > 0 THEN reached END;
 END $$;
 

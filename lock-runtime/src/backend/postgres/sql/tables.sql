@@ -15,11 +15,11 @@ BEGIN
       'drain the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached '
       'results and the last runs of schedules';
   END IF;
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 15) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 16) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
   -- After the rollback of a deploy, the schema stays as it is.
-  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 15);
+  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 16);
 
   -- Detect a first install by the missing sequence. The `version` table is no indicator: it is also
   -- empty after a schema-only restore.
@@ -84,7 +84,7 @@ BEGIN
     CREATE INDEX ON distributed_lock.horizon (number);
 
     -- Values that expire: cached results of `once`, the records of a periodic job, who
-    -- force-released a lock, and how a job ended.
+    -- force-released a lock, how a job ended, idle workers, and the number of dead letters.
     CREATE TABLE distributed_lock.expiring_value (
       kind text COLLATE "C",
       key text COLLATE "C",
@@ -142,6 +142,6 @@ BEGIN
   -- `ALTER TABLE` locks its table even with `IF NOT EXISTS`.
 
   DELETE FROM distributed_lock.version;
-  INSERT INTO distributed_lock.version VALUES (15, 11);
+  INSERT INTO distributed_lock.version VALUES (16, 11);
 END;
 

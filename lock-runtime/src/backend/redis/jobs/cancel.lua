@@ -25,6 +25,6 @@ if refusal then
   return refusal
 end
 if finish(id, record, 'c:') then
-  notify()
+  announce_due()
 end
 return 1

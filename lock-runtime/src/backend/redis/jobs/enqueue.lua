@@ -46,9 +46,9 @@ local record = {
   attempts = tonumber(ARGV[5]),
   tried = 0,
 }
-local must_notify, admitted = false, 0
+local has_due, admitted = false, 0
 while overdue and admitted < MAX_ADMITTED do
-  must_notify = admit(overdue) or must_notify
+  has_due = admit(overdue) or has_due
   overdue, admitted = first_overdue(group), admitted + 1
 end
 -- If the group has still more overdue jobs, this one joins it after them.
@@ -58,11 +58,13 @@ if record.due > now or overdue then
   write(id, record)
   schedule(record)
   -- The workers sleep until the earliest time that they know.
-  must_notify = must_notify or redis.call('ZRANGE', SCHEDULED, 0, 0)[1] == record.scheduled
+  if redis.call('ZRANGE', SCHEDULED, 0, 0)[1] == record.scheduled then
+    notify()
+  end
 else
-  must_notify = append(id, record) or must_notify
+  has_due = append(id, record) or has_due
 end
-if must_notify then
-  notify()
+if has_due then
+  announce_due()
 end
 return {1}

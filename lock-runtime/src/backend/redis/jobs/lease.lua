@@ -9,8 +9,9 @@
 --   8      how long a job may stay unsupported before it becomes a dead letter
 --   9      prefix for the error text of such a dead letter
 --   10     how many times a job's lease may expire without using an attempt
---   11     number of jobs that other workers marked unsupported but this worker can run
---   12...  the ids of those jobs, then one lease token for each job that may be leased
+--   11     1 if the worker can be woken
+--   12     number of jobs that other workers marked unsupported but this worker can run
+--   13...  the ids of those jobs, then one lease token for each job that may be leased
 --
 -- Returns {leased, dead, unsupported, ms until the next job may be ready or -1}. After a
 -- repair (repair.lua), a fifth value counts the lost jobs. The lists contain:
@@ -22,18 +23,17 @@ local lease, max_delay, worker = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3]
 local min_attempts = tonumber(ARGV[4])
 local worker_id, last_checked, check_limit = ARGV[5], ARGV[6], tonumber(ARGV[7])
 local max_unsupported, error_prefix = tonumber(ARGV[8]), ARGV[9]
-local max_stalls = tonumber(ARGV[10])
-local SUPPORTED = 12
-local TOKENS = SUPPORTED + tonumber(ARGV[11])
+local max_stalls, listens = tonumber(ARGV[10]), ARGV[11] == '1'
+local SUPPORTED = 13
+local TOKENS = SUPPORTED + tonumber(ARGV[12])
 local refusal = begin()
 if refusal then
   return refusal
 end
 
-local must_notify = false
 local overdue = redis.call('ZRANGEBYSCORE', SCHEDULED, '-inf', now, 'LIMIT', 0, MAX_ADMITTED)
 for _, member in ipairs(overdue) do
-  must_notify = admit(member) or must_notify
+  admit(member)
 end
 
 local dead = {}
@@ -60,7 +60,7 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0
   if record.tried >= math.max(record.attempts, min_attempts)
     or (record.stalls or 0) >= max_stalls
   then
-    must_notify = dead_letter(id, record, 'exhausted', record.error, 'ended') or must_notify
+    dead_letter(id, record, 'exhausted', record.error, 'ended')
     report_dead(id, record)
   else
     end_lease(id, record, uses_attempt and 'expired' or 'ended')
@@ -139,8 +139,7 @@ if oldest then
     over = string.format('%.0f', math.min(over, tonumber(last[2])))
     for _, id in ipairs(redis.call('ZRANGEBYSCORE', UNSUPPORTED, '-inf', over, 'LIMIT', 0, 32)) do
       local record = read(id)
-      must_notify = dead_letter(id, record, record.unsupported, error_prefix .. record.error)
-        or must_notify
+      dead_letter(id, record, record.unsupported, error_prefix .. record.error)
       report_dead(id, record)
     end
   end
@@ -167,8 +166,13 @@ for _, key in ipairs({HEADS, RUNNING, SCHEDULED}) do
     end
   end
 end
-if must_notify then
-  notify()
+if listens and used < #free_tokens then
+  redis.call('ZADD', IDLE, 'NX', now, worker_id)
+else
+  redis.call('ZREM', IDLE, worker_id)
+end
+if next_in == 0 then
+  wake_worker()
 end
 local lost = tonumber(redis.call('HGET', LEASES, LOST))
 if lost then

@@ -33,10 +33,12 @@
 -- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
 -- - `scheduled` (zset): '<due time>-<time of enqueueing> <id>' -> due time. The times have a fixed
 --   width, so they order the members that have the same score.
+-- - `idle` (zset): id of a worker with a free slot -> since when it has waited for a job
 -- - `scheduled_groups` (zset): the same member -> hash of the job's group
 --
 -- The prelude removes the first two arguments, so each script numbers its own from 1:
--- - the workers' channel. With ':' .. id appended, it announces the end of that job.
+-- - the workers' channel. With ':' .. id appended, it announces the end of that job, or wakes that
+--   worker.
 -- - how many ms an ended job stays in `ended`
 -- Times are ms since 1970. They fit in cjson's precision of 14 digits.
 --
@@ -44,7 +46,7 @@
 -- fail, in which case the script returns that error.
 local JOBS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
-local UNSUPPORTED, WORKERS, SCHEDULED = KEYS[11], KEYS[12], KEYS[13]
+local UNSUPPORTED, WORKERS, SCHEDULED, IDLE = KEYS[11], KEYS[12], KEYS[13], KEYS[14]
 local CHANNEL = table.remove(ARGV, 1)
 local ENDED_MEMORY = tonumber(table.remove(ARGV, 1))
 -- How long to remember a request's outcome, in ms, so that a retry gets the same reply.
@@ -77,9 +79,26 @@ local function write(id, record)
   redis.call('HSET', JOBS, id, cjson.encode(record))
 end
 
--- Wakes the workers. If the Redis user lacks permission for the channel, the workers poll instead.
+-- Wakes all workers. If the Redis user lacks permission for the channel, the workers poll instead.
 local function notify()
   redis.pcall('PUBLISH', CHANNEL, '')
+end
+
+-- Wakes the worker that has been idle longest and still listens. Returns false if there is none. In
+-- a cluster, PUBLISH counts only this node's subscribers, so more workers may be woken.
+local function wake_worker()
+  for worker in function() return redis.call('ZRANGE', IDLE, 0, 0)[1] end do
+    redis.call('ZREM', IDLE, worker)
+    if (tonumber(redis.pcall('PUBLISH', CHANNEL .. ':' .. worker, '')) or 0) > 0 then
+      return true
+    end
+  end
+  return false
+end
+
+-- Announces a job that is due. Workers that do not sign on as idle hear of it if no other does.
+local function announce_due()
+  return wake_worker() or notify()
 end
 
 local function notify_end(id)

@@ -19,8 +19,8 @@ use tokio::sync::Mutex;
 use uuid::Uuid;
 
 use self::scripts::{
-    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, FIRST_OVERDUE, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, START,
-    SWEEP_DEAD,
+    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, FIRST_OVERDUE, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, SIGN_OFF,
+    START, SWEEP_DEAD,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
@@ -37,7 +37,7 @@ use crate::background::runtime::RuntimeRef;
 use crate::key::RESERVED_PREFIX;
 
 /// The names of the scripts' `KEYS`, in the order in which `lib.lua` reads them.
-const KEYS: [&str; 14] = [
+const KEYS: [&str; 15] = [
     "jobs",
     "payloads",
     "groups",
@@ -51,6 +51,7 @@ const KEYS: [&str; 14] = [
     "unsupported",
     "workers",
     "scheduled",
+    "idle",
     "scheduled_groups",
 ];
 /// Caps the numbers that are passed to scripts, because Lua cannot represent larger integers
@@ -181,9 +182,19 @@ impl JobBackend for RedisJobBackend {
             .arg(MIN_ATTEMPTS_AFTER_DEATHS)
             .arg((request.worker_id.to_string(), request.last_checked.min(MAX_COUNT)))
             .arg((check_limit, millis(request.max_unsupported_time)))
-            .arg((UNSUPPORTED_ERROR, MAX_STALLS, supported.len()))
+            .arg((
+                UNSUPPORTED_ERROR,
+                MAX_STALLS,
+                request.idle_for.is_some(),
+                supported.len(),
+            ))
             .args(supported.iter().chain(tokens).map(Uuid::to_string));
         Box::pin(self.request("lease", script, timeout, reply::leased_jobs))
+    }
+
+    fn sign_off(&self, worker_id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {
+        let script = self.call(&SIGN_OFF).arg(worker_id.to_string());
+        Box::pin(self.request("sign_off", script, timeout, |_| Some(())))
     }
 
     fn extend(&self, leases: &[(Uuid, Uuid)], lease: Duration, timeout: Duration) -> BackendFuture<'_, Vec<bool>> {

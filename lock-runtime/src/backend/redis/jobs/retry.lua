@@ -13,7 +13,7 @@ if refusal then
   return refusal
 end
 if retry(id, record) then
-  notify()
+  announce_due()
 end
 remember(request, LEASE_MEMORY)
 return 1

@@ -21,6 +21,6 @@ for _, id in ipairs(found) do
   end
 end
 if must_notify then
-  notify()
+  announce_due()
 end
 return #found

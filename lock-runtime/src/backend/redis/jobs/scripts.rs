@@ -21,6 +21,7 @@ pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 pub(super) static FIRST_OVERDUE: LuaScript =
     LuaScript::new(concat!(include_str!("overdue.lua"), "return first_overdue(ARGV[1])"));
 pub(super) static LEASE: LuaScript = script!("lease.lua");
+pub(super) static SIGN_OFF: LuaScript = script!("sign_off.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");
 pub(super) static START: LuaScript = script!("start.lua");
 pub(super) static SETTLE: LuaScript = script!("settle.lua");

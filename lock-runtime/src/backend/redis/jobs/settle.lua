@@ -60,7 +60,7 @@ elseif result == 'unsupported' then
     position = math.max(position, (last or 0) + 1)
   end
   redis.call('ZADD', UNSUPPORTED, position, id)
-  has_due = true
+  notify()
 elseif result == 'handed_back' or result == 'no_slot' then
   end_lease(id, record, result)
   wait(id, record, true)
@@ -76,10 +76,11 @@ else
     keep_only_error_of_run(record)
     record.due, record.error = now + tonumber(ARGV[4]), error or record.error
     wait(id, record, true)
-    has_due = true
+    -- Each worker must learn the time of the retry.
+    notify()
   end
 end
 if has_due then
-  notify()
+  announce_due()
 end
 return reply

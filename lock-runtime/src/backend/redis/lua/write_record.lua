@@ -1,6 +1,7 @@
--- Replaces a periodic job's record, unless the stored record has a larger number.
+-- Replaces a periodic job's record, unless the stored record has a larger number. If there is a
+-- `channel`, announces the write there.
 local record = KEYS[1]
-local number, text, retention_ms = ARGV[1], ARGV[2], ARGV[3]
+local number, text, retention_ms, channel = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
 local last = string.match(redis.call('GET', record) or '', '^%d+')
 if last and tonumber(last) > tonumber(number) then
@@ -9,4 +10,7 @@ end
 local time = redis.call('TIME')
 local now_ms = string.format('%.0f', time[1] * 1000 + math.floor(time[2] / 1000))
 redis.call('SET', record, table.concat({number, now_ms, text}, ' '), 'PX', retention_ms)
+if channel then
+  redis.pcall('PUBLISH', channel, '')
+end
 return 1

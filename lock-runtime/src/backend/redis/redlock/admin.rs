@@ -88,21 +88,19 @@ fn merged(
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
     let scans = scans.into_iter().map(|scan| {
-        // Append an empty page to each scan, so that the merged stream below can count the scans
-        // that have ended. Remove the scan's own empty pages, which would also be counted.
-        let end = stream::iter([Ok(Vec::new())]);
-        scan.try_filter(|page| ready(!page.is_empty())).chain(end)
+        // `None` marks the end of a scan.
+        scan.map_ok(Some).chain(stream::iter([Ok(None)]))
     });
     let (mut ended, quorum, count) = (0, servers.quorum(), servers.members.len());
     let mut failures = Vec::new();
     let names = stream::select_all(scans).filter_map(move |page| {
-        ended += usize::from(matches!(&page, Ok(names) if names.is_empty()));
+        ended += usize::from(matches!(&page, Ok(None)));
         ready(match page {
             // End the stream once more than `count - quorum` scans have succeeded: every majority
             // then includes a scanned server, so no held lock is missed. `ended` also counts the
             // failed scans, so add `failures.len()`.
             Ok(_) if ended > count - quorum + failures.len() => Some(None),
-            Ok(names) => Some(Some(Ok(names))),
+            Ok(names) => Some(Some(Ok(names.unwrap_or_default()))),
             Err(failure) => {
                 failures.push(failure);
                 let too_many = failures.len() >= quorum;
@@ -115,10 +113,10 @@ fn merged(
 
 #[cfg(feature = "__admin")]
 impl AllNamespaces for RedlockBackend {
-    fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
+    fn search(&self, wanted: Search<'_>) -> BoxStream<'static, BackendResult<SearchPage>> {
         let pattern = || namespaces::pattern(wanted);
         let scans = self.0.members.iter().map(|member| member.scan_keys(pattern()));
-        namespaces::pages(wanted, new_names(merged(&self.0, scans.collect())))
+        namespaces::pages(new_names(merged(&self.0, scans.collect())))
     }
 
     fn has_fences<'a>(&'a self, name: &'a str) -> BackendFuture<'a, bool> {
@@ -159,6 +157,9 @@ impl QuorumServers {
     /// Reads the locks `names` from all servers, and returns those that a majority stores. Stops
     /// waiting for slow servers once their replies cannot change the result.
     async fn read_page(&self, names: &[String]) -> BackendResult<Vec<HeldLock>> {
+        if names.is_empty() {
+            return Ok(Vec::new());
+        }
         let mut requests: FuturesUnordered<_> = self.members.iter().map(|member| member.read_locks(names)).collect();
         let (mut replies, mut failures) = (Vec::<Vec<Option<HeldLock>>>::new(), Vec::new());
         loop {

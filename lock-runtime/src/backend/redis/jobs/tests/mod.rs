@@ -50,6 +50,7 @@ fn call(group: &str) -> NewJob {
 
 fn request(tokens: &[Uuid]) -> LeaseJobsRequest {
     LeaseJobsRequest {
+        idle_for: None,
         tokens: tokens.to_vec(),
         lease: LONG,
         worker: "worker".to_owned(),
@@ -118,6 +119,9 @@ async fn number_of_keys_does_not_grow_with_jobs() {
     for _ in 0..50 {
         store.enqueue(&call("a long group"), TIMEOUT).await.unwrap();
     }
+    let mut idle = request(&[Uuid::new_v4(), Uuid::new_v4()]);
+    idle.idle_for = Some(LONG);
+    store.lease(&idle, TIMEOUT).await.unwrap();
     store.enqueue(&after("later", LONG), TIMEOUT).await.unwrap();
     let keys: BTreeSet<String> = server.run(&["KEYS", "*"]);
     let expected = KEYS.map(|key| format!("shop:distributed-lock:{{queue:shop:}}:{key}"));

@@ -1,0 +1,145 @@
+//! Stored results and dead letters make no request read more rows.
+
+use std::time::Duration;
+
+use lock_runtime::jobs::JobState;
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::{PostgresServer, TestDatabase};
+use lock_tests::{TIMEOUT, eventually, poll_until};
+
+use crate::support::*;
+
+const ROWS: u64 = 20_000;
+
+fn results(until: &str) -> String {
+    format!(
+        "INSERT INTO distributed_lock.expiring_value
+        SELECT 'result', 'lock:' || n, '', now() + '{until}' + n * interval '1 ms' FROM generate_series(1, {ROWS}) n"
+    )
+}
+
+fn dead_letters() -> String {
+    format!(
+        "INSERT INTO distributed_lock.job (id, namespace, key, position, is_new, state, cause, payload, state_at,
+            stored_at, first_due_at, due_at, delay_ms, attempts)
+        SELECT gen_random_uuid(), 'lock:', n, n, false, 'dead', 'exhausted', '', now(), now(), now(), now(), 0, 1
+        FROM generate_series(1, {ROWS}) n"
+    )
+}
+
+/// Returns the rows and index entries that were read. A session reports them when it ends.
+async fn rows_read(server: &PostgresServer) -> u64 {
+    let sessions = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'";
+    eventually("no sessions", TIMEOUT, async || server.sql(sessions) == "0").await;
+    let relations = "pg_class WHERE relnamespace = 'distributed_lock'::regnamespace";
+    println!(
+        "{}",
+        server.sql(&format!(
+            "SELECT relname, pg_stat_get_tuples_returned(oid) FROM {relations}"
+        ))
+    );
+    let sum = format!("SELECT sum(pg_stat_get_tuples_returned(oid)) FROM {relations}");
+    server.sql(&sum).parse().unwrap()
+}
+
+#[distributed_lock(key = "mail", on_conflict = "queue", coalesce, attempts = 2, retry_delay = "1ms", manager = locks)]
+async fn mail(#[state] locks: &LockManager, succeeds: bool) -> Result<(), LockError> {
+    assert!(succeeds);
+    Ok(())
+}
+
+#[distributed_lock(key = "reminder", on_conflict = "queue")]
+async fn remind() -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "pay", once = "1h", on_conflict = "retry", manager = locks)]
+async fn pay(locks: &LockManager) -> Result<(), LockError> {
+    Ok(())
+}
+
+async fn use_everything(locks: &LockManager, other: &LockManager) {
+    let (guard, queue) = (hold(other, "pay").await, locks.queue());
+    let release = async {
+        until_waiting(other, "pay", 1).await;
+        guard.release().await.unwrap();
+    };
+    tokio::join!(pay(locks), release).0.unwrap();
+    assert!(locks.forget("pay").await.unwrap());
+    mail(locks, true).await.unwrap();
+    let _guard = hold(other, "mail").await;
+    let failing = queue.enqueue(mail(locks, false)).await.unwrap();
+    let later = queue.enqueue(remind()).delay(Duration::from_millis(50)).await.unwrap();
+    let worker = locks.worker().state(locks.clone());
+    poll_until(worker.run_until(std::future::pending::<()>()), async {
+        until_waiting(other, "mail", 1).await;
+        assert!(locks.force_release("mail").await.unwrap());
+        queue.wait(failing).await.unwrap();
+        queue.wait(later).await.unwrap();
+    })
+    .await;
+    queue.counts().await.unwrap();
+    assert!(queue.retry(failing).await.unwrap());
+    queue.cancel(failing).await.unwrap();
+}
+
+#[tokio::test]
+async fn plans_for_empty_tables_read_neither_results_nor_dead_letters() {
+    let mut server = PostgresServer::start();
+    server.set("autovacuum", "off");
+    let (locks, other) = (connect(&server.url()).await, connect(&server.url()).await);
+    server.sql("ANALYZE");
+    use_everything(&locks, &other).await;
+    server.sql(&format!("{}; {}", results("1 day"), dead_letters()));
+    // Otherwise the dead letters would be counted once.
+    server.sql(&format!(
+        "INSERT INTO distributed_lock.expiring_value VALUES ('dead jobs', 'lock:', {ROWS}, 'infinity')"
+    ));
+    use_everything(&locks, &other).await;
+    tokio::join!(locks.shutdown(TIMEOUT), other.shutdown(TIMEOUT));
+    let read = rows_read(&server).await;
+    assert!((1..ROWS).contains(&read), "{read}");
+}
+
+#[tokio::test]
+async fn sweep_beside_old_snapshot_passes_each_deleted_row_once() {
+    let mut server = PostgresServer::start();
+    server.set("autovacuum", "off");
+    let locks = connect(&server.url()).await;
+    server.sql(&results("-1 hour"));
+    let snapshot = session(&server.url(), "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
+    drop(hold(&locks, "a").await);
+    let last =
+        format!("SELECT count(*) FROM distributed_lock.expiring_value WHERE kind = 'result' AND key = 'lock:{ROWS}'");
+    eventually("the sweep", TIMEOUT, async || server.sql(&last) == "0").await;
+    drop(snapshot);
+    locks.shutdown(TIMEOUT).await;
+    let read = rows_read(&server).await;
+    assert!((ROWS..ROWS * 4).contains(&read), "{read}");
+}
+
+#[tokio::test]
+async fn many_dead_letters_are_counted_once_and_stay_exact() {
+    let database = TestDatabase::new();
+    let locks = connect(&database.url()).await;
+    let queue = locks.queue();
+    let dead = async || queue.counts().await.unwrap().dead;
+    database.sql(&dead_letters());
+    assert_eq!(dead().await, ROWS);
+    let ticket = queue.enqueue(mail(&locks, false)).await.unwrap();
+    let worker = locks.worker().state(locks.clone());
+    worker.run_until(queue.wait(ticket)).await.unwrap();
+    assert_eq!(dead().await, ROWS + 1);
+    assert!(queue.retry(ticket).await.unwrap());
+    assert_eq!(dead().await, ROWS);
+    queue
+        .cancel(queue.list(JobState::Dead, 0, 1).await.unwrap()[0].ticket())
+        .await
+        .unwrap();
+    assert_eq!(dead().await, ROWS - 1);
+    let visited = database.sql(
+        r#"SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index WHERE indrelid = 'distributed_lock.job'::regclass
+           AND (SELECT distributed_lock.apply('[{"do": "count", "namespace": "lock:"}]')) IS NOT NULL"#,
+    );
+    assert!((1..100).contains(&visited.parse().unwrap()), "{visited}");
+}
