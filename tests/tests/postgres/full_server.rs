@@ -65,8 +65,13 @@ async fn calls_jobs_and_notifications_work_on_few_sessions() {
         }
         let _stuck = session(&server.url().replace("shop@", "postgres@"), LOCK_QUEUE).await;
         let queue = locks.queue();
-        let (enqueued, ()) = tokio::join!(queue.enqueue(nap(0)), renews(&locks, "a"));
-        assert!(enqueued.unwrap_err().is_unavailable());
+        let guard = locks.lock("a").ttl(SECOND * 3).acquire().await.unwrap();
+        let enqueue = async |number| {
+            sleep(SECOND / 5 * number).await;
+            assert!(queue.enqueue(nap(0)).await.unwrap_err().is_unavailable());
+        };
+        join_all((0..10).map(enqueue)).await;
+        guard.release().await.unwrap();
     }
 }
 

@@ -90,6 +90,12 @@ async fn plans_for_empty_tables_read_neither_results_nor_dead_letters() {
     let (locks, other) = (connect(&server.url()).await, connect(&server.url()).await);
     server.sql("ANALYZE");
     use_everything(&locks, &other).await;
+    let cancel = |id: &str| {
+        let request = format!(r#"{{"do":"cancel","id":"{id}","namespace":"lock:","names":["jobs lock:"]}}"#);
+        format!("SELECT distributed_lock.apply('[{request}]')")
+    };
+    let unknown = cancel("00000000-0000-4000-8000-000000000000");
+    let planned = session(&server.url().replace("shop@", "postgres@"), &unknown).await;
     server.sql(&format!("{}; {}", results("1 day"), dead_letters()));
     // Otherwise the dead letters would be counted once.
     server.sql(&format!(
@@ -99,6 +105,15 @@ async fn plans_for_empty_tables_read_neither_results_nor_dead_letters() {
     tokio::join!(locks.shutdown(TIMEOUT), other.shutdown(TIMEOUT));
     let read = rows_read(&server).await;
     assert!((1..ROWS).contains(&read), "{read}");
+    // A condition on a later column returns few entries, but reads the whole index.
+    let (id, index) = (
+        server.sql("SELECT id FROM distributed_lock.job LIMIT 1"),
+        "distributed_lock.job_job_group_is_first_position_stored_at_idx",
+    );
+    let blocks = format!("SELECT pg_stat_get_xact_blocks_fetched('{index}'::regclass)");
+    planned.batch_execute(&format!("BEGIN; {}", cancel(&id))).await.unwrap();
+    let blocks: i64 = planned.query_one(&blocks, &[]).await.unwrap().get(0);
+    assert!((1..30).contains(&blocks), "{blocks}");
 }
 
 #[tokio::test]

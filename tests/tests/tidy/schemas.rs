@@ -9,7 +9,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (13, "e15a09734d1ae565"),
     (14, "6a986be2b15bcd1c"),
     (15, "36651e7ae8406db1"),
-    (16, "568cfbd28befb14a"),
+    (16, "ca52f5c68cfe27ec"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

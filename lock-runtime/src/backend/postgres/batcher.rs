@@ -340,9 +340,13 @@ impl<'a> Statements<'a> {
                         login = Some(Box::pin(self.connector.connect()));
                     }
                     let mut batch = queue.next_batch();
-                    if !batch.is_empty() {
+                    if let Some(locks_queue) = batch.first().map(|first| first.request.locks_queue) {
                         let requests = batch.iter_mut().map(|request| std::mem::take(&mut request.request));
-                        replies.push_back(connection.run(Batch::new(requests.collect())));
+                        let mut statement = Batch::new(requests.collect());
+                        if locks_queue && Arc::strong_count(connection) > 1 {
+                            statement.mark_shared();
+                        }
+                        replies.push_back(connection.run(statement));
                         self.running.push_back((batch, Instant::now()));
                     }
                 }

@@ -98,6 +98,11 @@ impl Batch {
         }
     }
 
+    /// Makes the server wait only briefly for the batch's advisory locks.
+    pub(super) fn mark_shared(&mut self) {
+        self.json = self.json.replacen('{', r#"{"is_shared":true,"#, 1);
+    }
+
     /// Returns the index in [`STATEMENTS`] of the statement that runs this batch, and that
     /// statement's parameters.
     pub(super) fn statement(&self) -> (usize, Vec<&(dyn ToSql + Sync)>) {

@@ -215,7 +215,8 @@ BEGIN
       SELECT tableoid, ctid, xmax FROM job WHERE id = (request->>'id')::uuid
       UNION ALL
       (SELECT tableoid, ctid, xmax FROM job
-        WHERE job_group = (SELECT job_group FROM job WHERE id = (request->>'id')::uuid AND is_first)
+        WHERE job_group = (SELECT CASE WHEN is_first THEN job_group END FROM job
+          WHERE id = (request->>'id')::uuid)
         ORDER BY is_first DESC, position LIMIT 2)
     ) jobs WHERE NOT is_free(tableoid, ctid, xmax));
   END IF;
@@ -254,6 +255,10 @@ BEGIN
   -- Fail even a read-only batch, so that the client disconnects from a demoted primary.
   IF current_setting('transaction_read_only') = 'on' THEN
     RAISE 'this session is read-only' USING ERRCODE = 'read_only_sql_transaction';
+  END IF;
+  -- On a shared session, renewals may be waiting behind this batch.
+  IF requests->0 ? 'is_shared' THEN
+    ignored := set_config('lock_timeout', '100ms', true);
   END IF;
   -- Take an advisory lock for each lock name, so that requests for the same name run one after
   -- another. Unlike a row lock, an advisory lock writes nothing. The first branch is a fast path:
