@@ -6,7 +6,7 @@ use std::io;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use lock_runtime::jobs::JobState::{Dead, Delayed, Due, Running, Scheduled, Unsupported};
+use lock_runtime::jobs::JobState::{Dead, Due, Retrying, Running, Scheduled, Unsupported};
 use lock_runtime::jobs::{Cancellation, Job, JobState, Queue, QueueCounts, Ticket};
 use lock_runtime::{Holder, LockError, admin};
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ const COUNT_TITLES: [&str; 8] = [
     "NAMESPACE",
     "DUE",
     "OLDEST DUE FOR",
-    "DELAYED",
+    "RETRYING",
     "RUNNING",
     "UNSUPPORTED",
     "DEAD",
@@ -52,7 +52,7 @@ pub(crate) struct Overview {
 impl Overview {
     pub(crate) async fn read(server: &Server, namespaces: BTreeSet<String>) -> Result<Self, CliError> {
         let mut all = Self::default();
-        let order = |job: &Job| (job.last_error().is_none(), job.stored_at(), job.ticket());
+        let order = |job: &Job| (job.last_error().is_none(), job.enqueued_at(), job.ticket());
         for name in namespaces {
             let locks = server.in_namespace(&name)?;
             let (queue, mut jobs) = (locks.queue(), BTreeMap::new());
@@ -63,7 +63,7 @@ impl Overview {
             // Only the first job of a key can have begun. Asking the server for that job would make
             // Redis walk through all jobs of the key.
             let (mut first_jobs, mut lease_ends) = (BTreeMap::new(), Vec::new());
-            for state in [Running, Unsupported, Delayed, Due] {
+            for state in [Running, Unsupported, Retrying, Due] {
                 let searched = search(&queue, state, |job| {
                     if job.attempts_made() > 0 || matches!(job.state(), Running | Unsupported) {
                         first_jobs.insert(job.key().as_str().to_owned(), FirstJob::new(&job));
@@ -263,7 +263,7 @@ async fn confirm_purge(
 }
 
 fn count_unfinished(counts: &QueueCounts) -> u64 {
-    counts.due + counts.delayed + counts.running + counts.unsupported
+    counts.due + counts.retrying + counts.running + counts.unsupported
 }
 
 fn counts_json(namespace: &str, counts: &QueueCounts, problem: Option<&str>) -> Value {
@@ -271,7 +271,7 @@ fn counts_json(namespace: &str, counts: &QueueCounts, problem: Option<&str>) -> 
         "namespace": namespace,
         "due": counts.due,
         "oldest_due_seconds": counts.oldest_due.map(|age| age.as_secs()),
-        "delayed": counts.delayed,
+        "retrying": counts.retrying,
         "running": counts.running,
         "unsupported": counts.unsupported,
         "dead": counts.dead,
@@ -298,7 +298,7 @@ fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 8] {
         printable(namespace),
         counts.due.to_string(),
         counts.oldest_due.map_or_else(|| "-".to_owned(), duration),
-        counts.delayed.to_string(),
+        counts.retrying.to_string(),
         counts.running.to_string(),
         counts.unsupported.to_string(),
         counts.dead.to_string(),
@@ -351,7 +351,7 @@ impl Unfinished {
             "state": job.state().name(),
             "function": job.function(),
             "key": job.key().as_str(),
-            "enqueued_at": timestamp(job.stored_at()),
+            "enqueued_at": timestamp(job.enqueued_at()),
             "next_attempt_at": job.next_attempt_at().map(timestamp),
             "worker": job.worker(),
             "waits_for": self.waits_for,
@@ -368,13 +368,13 @@ impl Unfinished {
             (Some(first), ..) if first.is_failing => "behind a failing job".to_owned(),
             (Some(_), ..) => "behind an earlier job".to_owned(),
             (_, Some(holder), ..) => format!("{name}, waits for {holder}"),
-            (.., Some(next), _) if job.state() == Delayed => format!("{name} for {}", duration(time_until(next))),
+            (.., Some(next), _) if job.state() == Retrying => format!("{name} in {}", duration(time_until(next))),
             (.., Some(worker)) => format!("{name} on {}", printable(worker)),
             _ => name.to_owned(),
         };
         [
             job.ticket().to_string(),
-            duration(age(job.stored_at())),
+            duration(age(job.enqueued_at())),
             state,
             format!("{}/{}", job.attempts_made(), job.max_attempts()),
             printable(job.function().unwrap_or("?")),
@@ -390,7 +390,7 @@ pub(crate) fn scheduled_json(namespace: &str, job: &Job) -> Value {
 }
 
 fn scheduled_row(job: &Job) -> [String; 5] {
-    let due = job.next_attempt_at().unwrap_or(job.stored_at());
+    let due = job.next_attempt_at().unwrap_or(job.enqueued_at());
     [
         job.ticket().to_string(),
         date(due),

@@ -45,7 +45,7 @@ pub struct LockRequest {
     pub(crate) manager: LockManager,
     pub(crate) keys: Keys,
     pub(crate) options: CallOptions,
-    /// The option `attempts`, which only periodic jobs accept.
+    /// The option `attempts_per_tick`, which only periodic jobs accept.
     pub(crate) attempts: Option<u32>,
     #[cfg(feature = "once")]
     pub(crate) fingerprint: Option<Fingerprint>,
@@ -371,7 +371,13 @@ impl LockRequest {
 
     pub(crate) fn refuse_attempts(&self) -> Result<(), LockError> {
         let reason = "only periodic jobs support this option; remove it, or use `wait` to wait longer for the lock";
-        let refuse = |_| Err(LockError::invalid_option(Some(self.keys.first()), "attempts", reason));
+        let refuse = |_| {
+            Err(LockError::invalid_option(
+                Some(self.keys.first()),
+                "attempts_per_tick",
+                reason,
+            ))
+        };
         self.attempts.map_or(Ok(()), refuse)
     }
 

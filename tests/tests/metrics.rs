@@ -207,7 +207,7 @@ async fn worker_reports_job_counts_by_state() {
 async fn schedule_is_overdue_until_its_tick_succeeds_or_it_ends() {
     const DECADES: Duration = Duration::from_secs(1_000_000_000);
     let (locks, is_mended) = (locks(), std::sync::Arc::new(tokio::sync::Notify::new()));
-    let failing = locks.lock("a").name("reports").attempts(1);
+    let failing = locks.lock("a").name("reports").attempts_per_tick(1);
     let failing = spawn(failing.every(DECADES, async |_| Err("no space left")));
     let mended = std::sync::Arc::clone(&is_mended);
     spawn(locks.lock("b").name("reports").every(DECADES, move |_| {

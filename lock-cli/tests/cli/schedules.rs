@@ -67,7 +67,7 @@ async fn failed_schedule_is_listed_first_and_runs_after_retry() {
             fixture
                 .another_manager()
                 .lock("report")
-                .attempts(2)
+                .attempts_per_tick(2)
                 .every(DECADES, succeed),
         );
         eventually_blocking("the retry", TIMEOUT, || {
@@ -83,7 +83,7 @@ async fn running_replica_retries_within_minute_also_after_expression_has_changed
     let (locks, runs) = (LockManager::in_memory(), Count::default());
     let replica = |expression| {
         let runs = runs.clone();
-        spawn(locks.lock("report").attempts(1).cron(expression, move |_| {
+        spawn(locks.lock("report").attempts_per_tick(1).cron(expression, move |_| {
             runs.add();
             async { Err("the disk is full") }
         }))

@@ -127,7 +127,7 @@ async fn check_unfinished_jobs(fixture: &Fixture) {
         let output = run(url, arguments);
         assert_eq!((output.code, &*output.errors), (0, ""), "{output:?}");
         let line = output.line(&first);
-        assert!(line.contains(" delayed for "), "{line}");
+        assert!(line.contains(" retrying in "), "{line}");
         assert!(
             line.ends_with(" 1/5 cli::show::remind mail:7 the mailbox 7 is full"),
             "{line}"
@@ -143,7 +143,7 @@ async fn check_unfinished_jobs(fixture: &Fixture) {
     let job = &object["jobs"][0];
     assert_eq!(
         json!([job["ticket"], job["state"], job["attempts_made"], job["error"]]),
-        json!([first, "delayed", 1, "the mailbox 7 is full"])
+        json!([first, "retrying", 1, "the mailbox 7 is full"])
     );
     assert_eq!(object["jobs"][1]["ticket"], second);
     assert_eq!(

@@ -105,5 +105,5 @@ pub(crate) const DECADES: Duration = Duration::from_secs(40 * 365 * 86_400);
 pub(crate) fn failing_schedule(locks: &LockManager, key: &str) -> JoinHandle<Result<(), LockError>> {
     let mut results = [Err("the disk is full"); 2].into_iter();
     let job = move |_| std::future::ready(results.next().unwrap_or(Ok(())));
-    spawn(locks.lock(key).attempts(2).every(DECADES, job))
+    spawn(locks.lock(key).attempts_per_tick(2).every(DECADES, job))
 }

@@ -25,7 +25,7 @@ impl LockRequest {
     /// # async fn write_report(_: std::time::SystemTime) -> Result<(), std::io::Error> { Ok(()) }
     /// # async fn example(locks: lock_runtime::LockManager) {
     /// let weekdays = "CRON_TZ=Europe/Berlin 0 6 * * MON-FRI";
-    /// tokio::spawn(locks.lock("report").attempts(5).cron(weekdays, write_report));
+    /// tokio::spawn(locks.lock("report").attempts_per_tick(5).cron(weekdays, write_report));
     /// # }
     /// ```
     ///

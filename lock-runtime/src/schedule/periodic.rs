@@ -78,11 +78,11 @@ impl LockRequest {
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
     /// # async fn send_report() -> std::io::Result<()> { Ok(()) }
     /// let hour = Duration::from_secs(3600);
-    /// locks.lock("report").attempts(3).every(hour, |_| send_report()).await?;
+    /// locks.lock("report").attempts_per_tick(3).every(hour, |_| send_report()).await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub fn attempts(mut self, attempts: u32) -> Self {
+    pub fn attempts_per_tick(mut self, attempts: u32) -> Self {
         self.attempts = Some(attempts);
         self
     }
@@ -119,9 +119,9 @@ impl LockRequest {
     /// - Runs overlap only after a lost lease, and no tick runs after a later one has succeeded. As
     ///   with [`run`](Self::run), `job` runs under the lock and is dropped if the lease is lost.
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries until the next tick
-    ///   is due, or up to [`attempts`](Self::attempts). The backoff starts at 1 s, and doubles up
-    ///   to an hour. The lock is free in between. Failures are logged as warnings, and
-    ///   `distributed-lock schedules` shows the last one, with its causes.
+    ///   is due, or up to [`attempts_per_tick`](Self::attempts_per_tick). The backoff starts at 1
+    ///   s, and doubles up to an hour. The lock is free in between. Failures are logged as
+    ///   warnings, and `distributed-lock schedules` shows the last one, with its causes.
     /// - If a replica crashes after a run but before it has recorded the success, the run is
     ///   repeated.
     /// - During a shutdown, no new run starts. The current run has the grace period to finish.
@@ -138,7 +138,7 @@ impl LockRequest {
     /// - [`LockError::InvalidOption`] if this manager already runs a schedule with this key. To
     ///   replace a spawned schedule, abort its task, and await it.
     /// - [`LockError::InvalidOption`] if `period` is zero, over 100 years, or not a whole number of
-    ///   milliseconds, or if `attempts` is 0.
+    ///   milliseconds, or if `attempts_per_tick` is 0.
     /// - [`LockError::InvalidOption`] if the request has several keys, or sets
     ///   [`wait`](Self::wait), [`shared`](Self::shared), [`permits`](Self::permits),
     ///   [`reentrant`](Self::reentrant), [`hold_at_least`](Self::hold_at_least) or
@@ -346,7 +346,7 @@ impl Schedule {
         let ticks = ticks.map_err(invalid)?;
         if max_attempts == 0 {
             return Err(invalid((
-                "attempts",
+                "attempts_per_tick",
                 "a job with 0 attempts would never run; use at least 1".to_owned(),
             )));
         }

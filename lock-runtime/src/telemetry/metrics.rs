@@ -130,7 +130,7 @@ mod recorded {
     const QUEUE_OLDEST_DUE_AGE: &str = "distributed_lock.queue.oldest_due.age";
 
     #[cfg(feature = "queue")]
-    const QUEUE_STATES: [&str; 6] = ["due", "delayed", "running", "unsupported", "dead", "scheduled"];
+    const QUEUE_STATES: [&str; 6] = ["due", "retrying", "running", "unsupported", "dead", "scheduled"];
 
     /// Registers the units and descriptions. Every new manager calls this, in case a recorder was
     /// installed since the last call.

@@ -3,12 +3,12 @@
 
 mod callers;
 mod check;
-mod delayed;
 pub(crate) mod flags;
 mod functions;
 mod log;
 pub(crate) mod run;
 pub(crate) mod scale;
+mod scheduled;
 
 pub(crate) mod worker;
 mod workers;

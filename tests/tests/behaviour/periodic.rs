@@ -161,7 +161,7 @@ async fn backoff_counts_from_end_of_failed_run() {
 #[tokio::test(start_paused = true)]
 async fn attempt_limit_resets_at_each_tick() {
     let (locks, ticks) = (LockManager::in_memory(), Mutex::new(Vec::new()));
-    let job = locks.lock("sweep").attempts(3).every(MINUTE, async |tick| {
+    let job = locks.lock("sweep").attempts_per_tick(3).every(MINUTE, async |tick| {
         ticks.lock().unwrap().push(tick);
         Err("no space left")
     });
@@ -177,7 +177,7 @@ async fn replicas_with_different_periods_do_not_reset_attempts() {
     let replica = |period| {
         replica_of("periods")
             .lock("sweep")
-            .attempts(2)
+            .attempts_per_tick(2)
             .every(period, async |_| {
                 runs.add();
                 Err("no space left")
@@ -312,7 +312,7 @@ async fn last_failure_of_each_tick_is_logged_with_its_cause_for_every_job() {
     let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
     until_full_hour(&locks).await;
     for (number, attempts) in [2, u32::MAX].repeat(8).into_iter().enumerate() {
-        let request = locks.lock(format!("gives up {number}.")).attempts(attempts);
+        let request = locks.lock(format!("gives up {number}.")).attempts_per_tick(attempts);
         spawn(request.every(MINUTE * 60, async |_| {
             Err(DatabaseFailed(std::io::Error::other("no space left")))
         }));
@@ -477,7 +477,7 @@ async fn invalid_period_or_option_fails_before_any_run() {
     let locks = LockManager::in_memory();
     let sweep = || locks.lock("sweep");
     let cases: [(LockRequest, Duration, &str); 13] = [
-        (sweep().attempts(0), MINUTE, "attempts"),
+        (sweep().attempts_per_tick(0), MINUTE, "attempts_per_tick"),
         (sweep(), Duration::ZERO, "period"),
         (sweep(), Duration::from_micros(1_500), "period"),
         (sweep(), Duration::MAX, "period"),
@@ -498,8 +498,14 @@ async fn invalid_period_or_option_fails_before_any_run() {
             "{error}"
         );
     }
-    let error = sweep().attempts(3).run(async {}).await.unwrap_err();
-    assert!(matches!(error, LockError::InvalidOption { option: "attempts", .. }));
+    let error = sweep().attempts_per_tick(3).run(async {}).await.unwrap_err();
+    assert!(matches!(
+        error,
+        LockError::InvalidOption {
+            option: "attempts_per_tick",
+            ..
+        }
+    ));
     let error = soon("an empty key", locks.lock("").every(MINUTE, succeed)).await;
     assert!(matches!(error, Err(LockError::InvalidKey { .. })));
 }

@@ -90,7 +90,7 @@ impl Case {
         match self.work {
             Work::Call => request.run(self.body(&locks)).await?,
             Work::Once => request.run_once(LONG, self.body(&locks)).await?,
-            Work::Tick => request.attempts(1).every(DECADES, |_| self.body(&locks)).await,
+            Work::Tick => request.attempts_per_tick(1).every(DECADES, |_| self.body(&locks)).await,
             Work::Leader => request.lead(|_| self.body(&locks)).await?,
             Work::Job => {
                 let grace = if self.stop == Stop::WorkerGrace { ms(20) } else { LONG };
@@ -269,7 +269,7 @@ async fn tick_that_fails_because_of_shutdown_uses_no_attempt() {
     let (fixture, gate) = (Fixture::memory().await, Gate::default());
     for locks in [fixture.manager(), fixture.another_manager()] {
         let started = gate.clone();
-        let schedule = spawn(locks.lock("sweep").attempts(1).every(DECADES, move |_| {
+        let schedule = spawn(locks.lock("sweep").attempts_per_tick(1).every(DECADES, move |_| {
             started.signal();
             let lease = current_lease();
             tokio::task::block_in_place(|| Handle::current().block_on(lease.lost()));
@@ -297,7 +297,7 @@ async fn failure_during_grace_uses_attempt_unless_shutdown_has_refused_call() {
     for (inner, expected_runs) in [("nested", 1), ("spawned", 2), ("leader", 2)] {
         let (fixture, runs) = (Fixture::memory().await, Count::default());
         for locks in [fixture.manager(), fixture.another_manager()] {
-            let schedule = locks.lock("sweep").attempts(1).every(DECADES, async |_| {
+            let schedule = locks.lock("sweep").attempts_per_tick(1).every(DECADES, async |_| {
                 runs.add();
                 tokio::time::sleep(ms(200)).await;
                 let request = locks.lock("inner");

@@ -165,7 +165,7 @@ async fn attempt_recorded_during_shutdown_still_runs() {
     let mut runs = 0;
     let job = locks
         .lock("sweep")
-        .attempts(1)
+        .attempts_per_tick(1)
         .every(Duration::from_secs(1_000_000_000), |_| {
             runs += 1;
             async { Ok::<_, Infallible>(()) }
@@ -215,7 +215,7 @@ async fn crashed_attempts_back_off_and_are_limited_across_replicas() {
         // Dropping the job in the middle of a run simulates a crash.
         let crashes = async |locks: &LockManager| {
             let gate = Gate::default();
-            let job = locks.lock("sweep").attempts(2).every(DECADES, async |_| {
+            let job = locks.lock("sweep").attempts_per_tick(2).every(DECADES, async |_| {
                 gate.signal();
                 pending::<Result<(), Infallible>>().await
             });

@@ -160,7 +160,12 @@ pub(crate) async fn read_results(locks: &LockManager) {
 
 pub(crate) fn write_schedules(locks: &LockManager) {
     for (key, result) in [("sweep", Ok(())), ("report", Err("no paper"))] {
-        tokio::spawn(locks.lock(key).attempts(1).every(PERIOD, move |_| ready(result)));
+        tokio::spawn(
+            locks
+                .lock(key)
+                .attempts_per_tick(1)
+                .every(PERIOD, move |_| ready(result)),
+        );
     }
     tokio::spawn(locks.lock("leap").cron("0 3 29 2 *", |_| ready(Ok::<_, LockError>(()))));
 }
@@ -174,7 +179,10 @@ pub(crate) async fn read_schedules(locks: &LockManager) {
     };
     let schedules = futures_util::future::try_join3(
         locks.lock("sweep").every(PERIOD, |_| run(&repeated)),
-        locks.lock("report").attempts(1).every(PERIOD, |_| run(&repeated)),
+        locks
+            .lock("report")
+            .attempts_per_tick(1)
+            .every(PERIOD, |_| run(&repeated)),
         locks.lock("leap").cron("0 3 29 2 *", |_| run(&caught_up)),
     );
     let has_ended = async || caught_up.get() == 1 && can_acquire(locks, "leap").await;

@@ -81,7 +81,7 @@ pub(crate) async fn read(fixture: &Fixture) {
     let locks = connect(fixture, traced.clone()).await;
     let queue = locks.queue();
     let first = async |state| queue.list(state, 0, 1).await.unwrap().remove(0);
-    assert_eq!(first(JobState::Delayed).await.last_error(), Some("no parts"));
+    assert_eq!(first(JobState::Retrying).await.last_error(), Some("no parts"));
     let unsupported = first(JobState::Unsupported).await;
     assert_eq!(unsupported.cause(), Some(FailureReason::MissingState));
     let jobs = [first(JobState::Running).await, first(JobState::Due).await, unsupported];

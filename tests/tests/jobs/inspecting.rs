@@ -76,9 +76,9 @@ async fn list_and_get_return_details_of_due_job() {
         assert_eq!(job.ticket(), ticket);
         assert_eq!(job.key().as_str(), key(7));
         assert_eq!((job.attempts_made(), job.max_attempts()), (0, 20));
-        assert!(job.stored_at() >= before && job.stored_at() <= SystemTime::now() + ms(1_000));
-        assert_eq!(job.next_attempt_at(), Some(job.stored_at()));
-        for other in [JobState::Delayed, JobState::Running, JobState::Dead] {
+        assert!(job.enqueued_at() >= before && job.enqueued_at() <= SystemTime::now() + ms(1_000));
+        assert_eq!(job.next_attempt_at(), Some(job.enqueued_at()));
+        for other in [JobState::Retrying, JobState::Running, JobState::Dead] {
             assert_eq!(queue.list(other, 0, 10).await.unwrap(), []);
         }
     })

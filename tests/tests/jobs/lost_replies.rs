@@ -216,8 +216,8 @@ async fn retry_all_and_purge_complete_despite_lost_reply(backend: Backend) {
         let (clients, shop, _) = with_dead_letters(&*server).await;
         clients.proxy.lose_reply_to_the(number, backend.job_requests());
         clients.proxied.queue().retry_all().await.unwrap();
-        let [due, delayed, running, dead] = counts(&clients.direct).await;
-        assert_eq!((due + delayed, running, dead), (3, 0, 0));
+        let [due, retrying, running, dead] = counts(&clients.direct).await;
+        assert_eq!((due + retrying, running, dead), (3, 0, 0));
         let worker = shop.work(&clients.direct);
         shop.until_started(6).await;
         eventually("they are dead again", TIMEOUT, async || {
@@ -261,8 +261,8 @@ async fn enqueue_without_reply_is_unavailable_within_5_s(backend: Backend) {
     clients.proxy.thaw();
     clients.proxy.cut();
     // The caller cannot know whether the job was enqueued, but it must not exist twice.
-    let [due, delayed, running, dead] = counts(&clients.direct).await;
-    assert!(due + delayed <= 1 && running + dead == 0);
+    let [due, retrying, running, dead] = counts(&clients.direct).await;
+    assert!(due + retrying <= 1 && running + dead == 0);
 }
 
 #[on_each_server]

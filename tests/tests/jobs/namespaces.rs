@@ -19,8 +19,8 @@ async fn namespaces_share_neither_jobs_nor_locks() {
         assert_eq!((our_shop.runs("ours"), their_shop.runs("ours")), (0, 0));
         assert_eq!(counts(&theirs).await, [0; 4]);
         assert_eq!(theirs.queue().get(our_ticket).await.unwrap(), None);
-        let [due, delayed, running, dead] = counts(&ours).await;
-        assert_eq!((due + delayed, running, dead), (1, 0, 0));
+        let [due, retrying, running, dead] = counts(&ours).await;
+        assert_eq!((due + retrying, running, dead), (1, 0, 0));
         let _their_lock = hold(&theirs, 7).await;
         let our_worker = our_shop.work(&ours);
         until_done(&ours, our_ticket).await;

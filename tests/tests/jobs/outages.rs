@@ -153,8 +153,8 @@ async fn server_pause_longer_than_leases_keeps_jobs_exclusive(backend: Backend) 
         eventually("the job has ended", TIMEOUT, ended).await;
     }
     assert_exclusive(&shop);
-    let [due, delayed, running, _] = counts(&one).await;
-    assert_eq!((due, delayed, running), (0, 0, 0));
+    let [due, retrying, running, _] = counts(&one).await;
+    assert_eq!((due, retrying, running), (0, 0, 0));
     join_all(workers.map(WorkerTask::stop)).await;
 }
 

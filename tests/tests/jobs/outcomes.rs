@@ -49,7 +49,7 @@ async fn error_in_last_attempt_makes_dead_letter_with_message() {
             .duration_since(job.died_at().unwrap())
             .unwrap_or_default();
         assert!(age < BELOW_POLL_INTERVAL, "it died {age:?} ago");
-        assert!(job.stored_at() <= job.died_at().unwrap());
+        assert!(job.enqueued_at() <= job.died_at().unwrap());
         assert_eq!((job.next_attempt_at(), job.lease_expires_at()), (None, None));
         assert_eq!(shop.runs("bad"), 1);
         worker.stop().await;

@@ -51,7 +51,7 @@ async fn permissions_from_guide_allow_every_job_operation() {
     until_postponed(&locks, late).await;
     let waits = shop.enqueue(2, "waits", Action::Succeed).await;
     assert_eq!(queue.cancel(waits).await.unwrap(), Cancellation::Cancelled);
-    for state in [JobState::Due, JobState::Delayed, JobState::Running, JobState::Dead] {
+    for state in [JobState::Due, JobState::Retrying, JobState::Running, JobState::Dead] {
         queue.list(state, 0, 10).await.unwrap();
     }
     guard.release().await.unwrap();

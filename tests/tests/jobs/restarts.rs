@@ -48,8 +48,8 @@ async fn restart_of_durable_server_loses_no_job(backend: Backend) {
     let before = job_contents(&locks, &tickets).await;
     server.restart();
     connected(&locks).await;
-    let [due, delayed, running, dead] = counts(&locks).await;
-    assert_eq!((due + delayed, running, dead), (32, 0, 1));
+    let [due, retrying, running, dead] = counts(&locks).await;
+    assert_eq!((due + retrying, running, dead), (32, 0, 1));
     assert_eq!(job_contents(&locks, &tickets).await, before);
     let letter = locks.queue().get(bad).await.unwrap().unwrap();
     assert_eq!(letter.cause(), Some(FailureReason::Failed));
@@ -71,7 +71,7 @@ async fn job_contents(locks: &LockManager, tickets: &[Ticket]) -> Vec<(String, S
     let mut jobs = Vec::new();
     for ticket in tickets {
         let job = locks.queue().get(*ticket).await.unwrap().unwrap();
-        jobs.push((job.key().to_string(), job.arguments().to_owned(), job.stored_at()));
+        jobs.push((job.key().to_string(), job.arguments().to_owned(), job.enqueued_at()));
     }
     jobs
 }

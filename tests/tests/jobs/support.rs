@@ -358,16 +358,16 @@ pub(crate) async fn get_job(locks: &LockManager, ticket: Ticket) -> Job {
     job.unwrap_or_else(|| panic!("the job {ticket} does not exist"))
 }
 
-/// The numbers of due, delayed, running and dead jobs.
+/// The numbers of due, retrying, running and dead jobs.
 pub(crate) async fn counts(locks: &LockManager) -> [u64; 4] {
     let counts = locks.queue().counts().await.unwrap();
-    [counts.due, counts.delayed, counts.running, counts.dead]
+    [counts.due, counts.retrying, counts.running, counts.dead]
 }
 
-/// The number of due and delayed jobs.
+/// The number of due and retrying jobs.
 pub(crate) async fn waiting(locks: &LockManager) -> u64 {
-    let [due, delayed, _, _] = counts(locks).await;
-    due + delayed
+    let [due, retrying, _, _] = counts(locks).await;
+    due + retrying
 }
 
 /// Asserts that no body ran without its lock, or at the same time as another holder.

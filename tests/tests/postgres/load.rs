@@ -273,7 +273,7 @@ async fn backlog_is_counted_without_reading_all_jobs() {
          FROM generate_series(1, 30002) n; UPDATE distributed_lock.namespace SET jobs = 30000",
     );
     let counts = locks.queue().counts().await.unwrap();
-    assert_eq!((counts.due, counts.delayed), (29_995, 7));
+    assert_eq!((counts.due, counts.retrying), (29_995, 7));
     let visited = database.sql(
         r#"SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index WHERE indrelid = 'distributed_lock.job'::regclass
            AND (SELECT distributed_lock.apply('[{"do": "count", "namespace": "lock:"}]')) IS NOT NULL"#,

@@ -177,7 +177,7 @@ async fn idle_worker_reconnects_to_new_primary_after_failover() {
     let guard = hold(&direct, "task:2").await;
     let ticket = task(&direct, 2).await.unwrap().ticket().unwrap();
     let counts = locks.queue().counts().await.unwrap();
-    assert_eq!(counts.due + counts.delayed + counts.running, 1);
+    assert_eq!(counts.due + counts.retrying + counts.running, 1);
     assert!(is_taken(&locks, "task:2").await);
     guard.release().await.unwrap();
     until_done(&direct, ticket).await;

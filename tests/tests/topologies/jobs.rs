@@ -132,8 +132,8 @@ async fn call_does_not_pass_due_job_during_slot_migration() {
     let cluster = ClusterGroup::start();
     let shop = Shop::at(&cluster.url()).await;
     let delay = std::time::Duration::from_millis(100);
-    let delayed = shop.locks.queue().enqueue(ship(&shop, "a".into(), 1)).delay(delay);
-    let first = delayed.await.unwrap();
+    let scheduled = shop.locks.queue().enqueue(ship(&shop, "a".into(), 1)).delay(delay);
+    let first = scheduled.await.unwrap();
     tokio::time::sleep(delay * 2).await;
     let slot = cluster.slot_of("{queue:lock:}");
     let migration = cluster.migrate(slot, (cluster.master_of(slot) + 1) % 3);

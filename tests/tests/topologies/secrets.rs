@@ -211,7 +211,7 @@ async fn redact_keys_hides_keys_in_logged_errors() {
     let _campaign = locks.lock_all(["ward", KEY]).campaign().unwrap();
     let schedule = locks
         .lock("rounds")
-        .attempts(2)
+        .attempts_per_tick(2)
         .every(LONG * 1_000_000, |_| locks.lock(KEY).run(async {}));
     let invalid = locks.lock(KEY).ttl(Duration::ZERO).acquire().await.unwrap_err();
     for error in [

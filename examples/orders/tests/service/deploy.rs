@@ -167,7 +167,7 @@ async fn three_replicas_survive_rolling_deploy_under_load() {
     let queue = locks.queue();
     eventually("every job has run", DEADLINE, async || {
         let counts = queue.counts().await.unwrap();
-        counts.due + counts.delayed + counts.running + counts.unsupported == 0
+        counts.due + counts.retrying + counts.running + counts.unsupported == 0
     })
     .await;
     let dead = queue.list(JobState::Dead, 0, 10).await.unwrap();

@@ -252,7 +252,7 @@ pub enum JobState {
     /// earlier job that needs the same lock.
     Due,
     /// The job waits for a retry. Later jobs for its key wait behind it.
-    Delayed,
+    Retrying,
     /// A worker is running the job.
     Running,
     /// No worker has been able to run the job, because another application or another version of
@@ -273,7 +273,7 @@ pub enum JobState {
 impl JobState {
     pub(crate) const ALL: [Self; 6] = [
         Self::Due,
-        Self::Delayed,
+        Self::Retrying,
         Self::Running,
         Self::Unsupported,
         Self::Dead,
@@ -283,11 +283,19 @@ impl JobState {
     /// Returns the name of the state in lower case, such as `due`.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        ["due", "delayed", "running", "unsupported", "dead", "scheduled"][self as usize]
+        ["due", "retrying", "running", "unsupported", "dead", "scheduled"][self as usize]
+    }
+
+    /// Returns the name in requests and replies, which other releases use too.
+    pub(crate) const fn stored_name(self) -> &'static str {
+        match self {
+            Self::Retrying => "delayed",
+            _ => self.name(),
+        }
     }
 
     pub(crate) fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|state| state.name() == name)
+        Self::ALL.into_iter().find(|state| state.stored_name() == name)
     }
 }
 
@@ -297,8 +305,8 @@ impl JobState {
 pub struct QueueCounts {
     /// Jobs in [`JobState::Due`].
     pub due: u64,
-    /// Jobs in [`JobState::Delayed`].
-    pub delayed: u64,
+    /// Jobs in [`JobState::Retrying`].
+    pub retrying: u64,
     /// Jobs in [`JobState::Running`]. A job counts until the server has its outcome, so this can
     /// exceed the workers' total concurrency.
     pub running: u64,
@@ -323,10 +331,10 @@ pub(crate) struct JobCounts {
 impl JobCounts {
     /// `jobs` are in the order of [`JobState::ALL`].
     pub(crate) fn new(jobs: [u64; 6], oldest_due: Option<Duration>, now: u64) -> Self {
-        let [due, delayed, running, unsupported, dead, scheduled] = jobs;
+        let [due, retrying, running, unsupported, dead, scheduled] = jobs;
         let counts = QueueCounts {
             due,
-            delayed,
+            retrying,
             running,
             unsupported,
             dead,

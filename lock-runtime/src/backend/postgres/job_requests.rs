@@ -157,7 +157,7 @@ impl<'a> Request<'a> {
 
     pub(super) fn list_jobs(state: JobState, offset: u64, limit: u32) -> Self {
         Self::ListJobs {
-            state: state.name(),
+            state: state.stored_name(),
             offset: offset.min(MAX_OFFSET),
             limit,
             max_bytes: MAX_REPLY_BYTES,

@@ -41,10 +41,10 @@ pub enum JobOutcome {
 /// println!("{}: {:?} with {} for {}", job.ticket(), job.function(), job.arguments(), job.key());
 /// println!("{} of {} attempts made", job.attempts_made(), job.max_attempts());
 /// match job.state() {
-///     JobState::Delayed => println!("next attempt at {:?}", job.next_attempt_at()),
+///     JobState::Retrying => println!("next attempt at {:?}", job.next_attempt_at()),
 ///     JobState::Running => println!("running on {:?}", job.worker()),
 ///     JobState::Dead => println!("failed with {:?}: {:?}", job.cause(), job.last_error()),
-///     _ => println!("enqueued at {:?}", job.stored_at()),
+///     _ => println!("enqueued at {:?}", job.enqueued_at()),
 /// }
 /// # Ok(())
 /// # }
@@ -108,17 +108,17 @@ impl Job {
 
     /// Returns the time at which the job was enqueued.
     #[must_use]
-    pub fn stored_at(&self) -> SystemTime {
+    pub fn enqueued_at(&self) -> SystemTime {
         system_time(self.record.stored).unwrap_or(UNIX_EPOCH)
     }
 
     /// Returns the time at which the next attempt is or was due.
     ///
-    /// `None` unless the state is [`JobState::Due`], [`JobState::Delayed`] or
+    /// `None` unless the state is [`JobState::Due`], [`JobState::Retrying`] or
     /// [`JobState::Scheduled`].
     #[must_use]
     pub fn next_attempt_at(&self) -> Option<SystemTime> {
-        self.time_in_state(&[JobState::Due, JobState::Delayed, JobState::Scheduled])
+        self.time_in_state(&[JobState::Due, JobState::Retrying, JobState::Scheduled])
     }
 
     /// Returns the time at which other workers may take over the job. Its worker keeps extending

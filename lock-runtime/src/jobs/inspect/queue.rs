@@ -166,8 +166,9 @@ impl Queue {
     /// limit it to about 8 MiB of arguments. So a short page is not always the last one; only an
     /// empty page means that there are no more jobs.
     ///
-    /// Jobs are sorted earliest first, by a timestamp that depends on `state`: for example, delayed
-    /// jobs by [`Job::next_attempt_at`]. Dead letters are sorted by [`Job::died_at`], latest first.
+    /// Jobs are sorted earliest first, by a timestamp that depends on `state`: for example,
+    /// retrying jobs by [`Job::next_attempt_at`]. Dead letters are sorted by [`Job::died_at`],
+    /// latest first.
     ///
     /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can
     /// skip some jobs.

@@ -33,7 +33,7 @@ pub(super) async fn until_idle(context: Arc<WorkerContext>, client: JobClient) {
 async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<bool> {
     // `Due` comes last, because a job in any other state blocks the due jobs of its key.
     let states = [
-        JobState::Delayed,
+        JobState::Retrying,
         JobState::Unsupported,
         JobState::Running,
         JobState::Due,
@@ -49,7 +49,7 @@ async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<b
                 break;
             }
             for job in page {
-                let is_retry = state == JobState::Delayed && has_failed(&job);
+                let is_retry = state == JobState::Retrying && has_failed(&job);
                 if !is_retry && !blocked_keys.contains(&job.group) && context.supports(&job.payload) {
                     return Ok(false);
                 }
@@ -62,10 +62,10 @@ async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<b
     }
     // The lists miss a job that changes its state between two of them. The counts do not.
     let counts = client.request(|store, timeout| store.count(timeout)).await?.counts;
-    Ok(counts.delayed + counts.unsupported + counts.running + counts.due <= out_of_reach)
+    Ok(counts.retrying + counts.unsupported + counts.running + counts.due <= out_of_reach)
 }
 
-/// Returns false if a delayed job only takes turns, or has only lost its worker.
+/// Returns false if a retrying job only takes turns, or has only lost its worker.
 fn has_failed(job: &JobRecord) -> bool {
     match job.error.as_deref() {
         None | Some(SUSPECT_ERROR) => false,

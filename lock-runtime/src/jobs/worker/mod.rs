@@ -344,7 +344,7 @@ async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>,
             // These counts must be in the order of `metrics::QUEUE_STATES`.
             let jobs = [
                 counts.due,
-                counts.delayed,
+                counts.retrying,
                 counts.running,
                 counts.unsupported,
                 counts.dead,

@@ -55,7 +55,7 @@ impl KeyState {
 /// `calls` has the number of jobs for each key. `poison` has the jobs that always fail or crash
 /// their worker: they run several times, and need not complete.
 ///
-/// A job with a higher number than its key has in `calls` is delayed. Such jobs run after the others, in any order.
+/// A job with a higher number than its key has in `calls` is scheduled. Such jobs run after the others, in any order.
 pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSet<JobId>) -> Findings {
     let mut findings = Findings::default();
     let mut states: HashMap<u32, KeyState> = HashMap::new();

@@ -28,7 +28,7 @@ pub(crate) struct Plan {
     /// The mean time between two kills of a worker
     #[arg(long, default_value = "700ms", value_parser = humantime::parse_duration)]
     pub(crate) kill_every: Duration,
-    /// How late a delayed job may start if a worker and its key are free; raise it on a busy machine
+    /// How late a scheduled job may start if a worker and its key are free; raise it on a busy machine
     #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
     pub(crate) max_lateness: Duration,
     #[command(flatten)]

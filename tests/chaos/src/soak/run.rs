@@ -14,10 +14,10 @@ use lock_tests::{RedisServer, Remote, Topology};
 
 use super::callers::Callers;
 use super::check::{JobId, check};
-use super::delayed::Delayed;
 use super::flags::{Plan, Servers};
 use super::functions::{SoakError, crash, fail, rebuild, step};
 use super::log::{Event, Log};
+use super::scheduled::Scheduled;
 use super::workers::Workers;
 
 /// The number of tasks that enqueue.
@@ -50,7 +50,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     let Stored { healthy, poison } = store(plan, &log).await?;
     let storing = started.elapsed();
     let counts = locks.queue().counts().await?;
-    let waiting = counts.due + counts.delayed;
+    let waiting = counts.due + counts.retrying;
     println!("stored {waiting} jobs for {} locks in {storing:.1?}", plan.keys);
     ensure!(
         waiting == u64::from(plan.calls),
@@ -76,9 +76,9 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     };
     let (is_enqueued, is_drained) = (AtomicBool::new(false), AtomicBool::new(false));
     let under_load = async {
-        let delayed = Delayed::under_load(plan, &locks, &log).await;
+        let scheduled = Scheduled::under_load(plan, &locks, &log).await;
         is_enqueued.store(true, Ordering::Relaxed);
-        delayed
+        scheduled
     };
     let jobs = async {
         let calls_have_ended = || changes.is_finished() && is_enqueued.load(Ordering::Relaxed);
@@ -89,7 +89,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     let (running, under_load, ()) = tokio::try_join!(jobs, under_load, callers.run(&is_drained))?;
     changes.await??;
     // Lateness is measured without kills, because a killed worker keeps its jobs until their leases expire.
-    let while_idle = Delayed::while_idle(plan, &locks, &log).await?;
+    let while_idle = Scheduled::while_idle(plan, &locks, &log).await?;
     drain(Duration::MAX, &locks, &mut workers, started, || true).await?;
     let cancelled_under_lock = callers.cancelled_under_lock.into_inner();
     let (kills, crashes) = (workers.kills, workers.crashes);
@@ -125,7 +125,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         &format!("{}, {runs}", indexes * CHANGES),
     );
     row(
-        "delayed jobs under load, with idle workers",
+        "scheduled jobs under load, with idle workers",
         &format!("{}, {}", under_load.jobs, while_idle.jobs),
     );
     row(
@@ -142,8 +142,8 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         ("overlaps", found.overlaps),
         ("runs of cancelled jobs", found.cancelled_runs),
         ("jobs that never ran", found.missing),
-        ("delayed jobs that were early", under_load.early + while_idle.early),
-        ("delayed jobs that were lost", under_load.lost + while_idle.lost),
+        ("scheduled jobs that were early", under_load.early + while_idle.early),
+        ("scheduled jobs that were lost", under_load.lost + while_idle.lost),
         (
             "wrong or missing dead letters",
             dead.symmetric_difference(&poison).count() as u64,
@@ -164,7 +164,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     );
     ensure!(
         while_idle.lateness <= plan.max_lateness,
-        "a delayed job started {:.1?} late; if the machine is busy, raise `--max-lateness`",
+        "a scheduled job started {:.1?} late; if the machine is busy, raise `--max-lateness`",
         while_idle.lateness
     );
     // The checks prove nothing unless a kill has interrupted at least one run.
@@ -304,7 +304,7 @@ async fn drain(
         workers.replace_crashed().await?;
         workers.kill_victims().await?;
         let (is_last, counts) = (calls_have_ended(), queue.counts().await?);
-        let left = counts.due + counts.delayed + counts.scheduled + counts.running;
+        let left = counts.due + counts.retrying + counts.scheduled + counts.running;
         if left == 0 && is_last {
             return Ok(());
         }

@@ -117,10 +117,10 @@ impl Queue {
         let counts = queue.counts().await?;
         timed(2, start);
         let start = Instant::now();
-        queue.list(JobState::Delayed, 0, 20).await?;
+        queue.list(JobState::Retrying, 0, 20).await?;
         timed(3, start);
         let start = Instant::now();
-        queue.list(JobState::Delayed, counts.delayed / 2, 20).await?;
+        queue.list(JobState::Retrying, counts.retrying / 2, 20).await?;
         timed(4, start);
         let start = Instant::now();
         queue.get(ticket).await?;

@@ -22,7 +22,7 @@ pub(in crate::backend) async fn waiting_job_is_cancelled(fixture: StoreFixture) 
     let ids = [
         fixture.due("a").await,
         fixture.due("a").await,
-        fixture.delayed("b").await,
+        fixture.retrying("b").await,
     ];
     for id in ids {
         assert_eq!(fixture.cancel(id).await, Cancellation::Cancelled);

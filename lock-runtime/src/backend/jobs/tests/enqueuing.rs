@@ -123,7 +123,7 @@ pub(in crate::backend) async fn late_enqueue_does_not_revive_withdrawn_job(fixtu
 }
 
 pub(in crate::backend) async fn job_is_withdrawn_unless_running(fixture: StoreFixture) {
-    let waiting = fixture.delayed("a").await;
+    let waiting = fixture.retrying("a").await;
     fixture.store.withdraw(waiting, TIMEOUT).await.unwrap();
     assert_eq!(fixture.find(waiting).await, FindReply::Cancelled);
     let running = fixture.due("b").await;

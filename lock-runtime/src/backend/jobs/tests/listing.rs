@@ -4,12 +4,12 @@ use super::*;
 
 pub(in crate::backend) async fn job_is_found_in_every_state(fixture: StoreFixture) {
     let before = fixture.count().await.now;
-    let delayed = fixture.delayed("b:\u{0}ä").await;
-    let record = fixture.record(delayed).await;
+    let retrying = fixture.retrying("b:\u{0}ä").await;
+    let record = fixture.record(retrying).await;
     assert!((before..=fixture.count().await.now).contains(&record.stored));
     let expected = JobRecord {
-        id: delayed,
-        state: JobState::Delayed,
+        id: retrying,
+        state: JobState::Retrying,
         group: "b:\u{0}ä".to_owned(),
         payload: "a job for b:\u{0}ä".to_owned(),
         stored: record.stored,
@@ -62,14 +62,14 @@ pub(in crate::backend) async fn jobs_are_counted_by_state(fixture: StoreFixture)
     assert_eq!(fixture.lease_due(4).await.len(), 4);
     for group in ["c", "d"] {
         fixture.due("a").await;
-        fixture.delayed(group).await;
+        fixture.retrying(group).await;
     }
-    fixture.delayed("b").await;
+    fixture.retrying("b").await;
     assert_eq!(fixture.counts().await, [2, 3, 4, 10]);
 }
 
 pub(in crate::backend) async fn counts_include_age_of_oldest_due_job(fixture: StoreFixture) {
-    fixture.delayed("a").await;
+    fixture.retrying("a").await;
     assert_eq!(fixture.count().await.counts.oldest_due, None);
     fixture.due("b").await;
     fixture.after(SHORT).await;
@@ -83,18 +83,18 @@ pub(in crate::backend) async fn counts_include_age_of_oldest_due_job(fixture: St
 }
 
 pub(in crate::backend) async fn waiting_jobs_are_listed_by_due_time(fixture: StoreFixture) {
-    let delayed = async |group: &str, seconds: u64| {
+    let retrying = async |group: &str, seconds: u64| {
         let delay = Duration::from_secs(seconds);
         fixture.delayed_by(group, delay).await
     };
-    let (last, first) = (delayed("a", 300).await, delayed("d", 100).await);
-    let middle = delayed("b", 200).await;
+    let (last, first) = (retrying("a", 300).await, retrying("d", 100).await);
+    let middle = retrying("b", 200).await;
     let mut due = Vec::new();
     for group in ["c", "a", "b"] {
         due.push(fixture.due(group).await);
         fixture.after(Duration::from_millis(1)).await;
     }
-    assert_eq!(fixture.ids(JobState::Delayed).await, [first, middle, last]);
+    assert_eq!(fixture.ids(JobState::Retrying).await, [first, middle, last]);
     assert_eq!(fixture.ids(JobState::Due).await, due);
     let page = fixture.list(JobState::Due, 0, 10).await;
     for record in &page {
@@ -141,7 +141,7 @@ async fn many(fixture: &StoreFixture, state: JobState) -> usize {
         match state {
             JobState::Scheduled => drop(fixture.stored(scheduling::after(group, LONG)).await),
             JobState::Due => drop(fixture.due(group).await),
-            JobState::Delayed => drop(fixture.delayed(group).await),
+            JobState::Retrying => drop(fixture.retrying(group).await),
             JobState::Dead => drop(fixture.dead(group).await),
             JobState::Running => {
                 fixture.due(group).await;
@@ -158,7 +158,7 @@ const STATES: [JobState; 6] = [
     JobState::Running,
     JobState::Unsupported,
     JobState::Dead,
-    JobState::Delayed,
+    JobState::Retrying,
     JobState::Due,
 ];
 

@@ -69,7 +69,7 @@ impl StoreFixture {
     }
 
     /// Enqueues a job in an empty group, and postpones it beyond the end of the test.
-    async fn delayed(&self, group: &str) -> Uuid {
+    async fn retrying(&self, group: &str) -> Uuid {
         self.delayed_by(group, LONG).await
     }
 
@@ -183,10 +183,10 @@ impl StoreFixture {
         self.store.count(TIMEOUT).await.unwrap()
     }
 
-    /// Returns the numbers of due, delayed, running and dead jobs.
+    /// Returns the numbers of due, retrying, running and dead jobs.
     async fn counts(&self) -> [u64; 4] {
         let count = self.count().await.counts;
-        [count.due, count.delayed, count.running, count.dead]
+        [count.due, count.retrying, count.running, count.dead]
     }
 
     async fn find(&self, id: Uuid) -> FindReply {

@@ -54,7 +54,7 @@ pub(in crate::backend) async fn result_notifies_workers(fixture: StoreFixture) {
 }
 
 pub(in crate::backend) async fn cancellation_notifies_workers_of_next_job(fixture: StoreFixture) {
-    let first = fixture.delayed("a").await;
+    let first = fixture.retrying("a").await;
     fixture.due("a").await;
     let subscription = fixture.subscribe_jobs().await;
     assert_eq!(

@@ -54,7 +54,7 @@ pub(in crate::backend) async fn group_waits_for_retry_of_its_first_job(fixture: 
     fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, again(LONG)).await;
     assert_eq!(fixture.lease_due(10).await, []);
-    assert_eq!(fixture.record(first).await.state, JobState::Delayed);
+    assert_eq!(fixture.record(first).await.state, JobState::Retrying);
 }
 
 pub(in crate::backend) async fn job_stays_first_in_group_until_it_ends(fixture: StoreFixture) {
@@ -152,7 +152,7 @@ pub(in crate::backend) async fn next_job_is_leased_after_dead_letter(fixture: St
 }
 
 pub(in crate::backend) async fn next_job_is_leased_after_cancellation(fixture: StoreFixture) {
-    let first = fixture.delayed("a").await;
+    let first = fixture.retrying("a").await;
     let second = fixture.due("a").await;
     assert_eq!(fixture.lease_due(1).await, []);
     assert_eq!(
@@ -178,12 +178,12 @@ pub(in crate::backend) async fn next_job_is_leased_after_last_attempt(fixture: S
 }
 
 pub(in crate::backend) async fn cancelling_middle_job_does_not_start_next_job(fixture: StoreFixture) {
-    let first = fixture.delayed("a").await;
+    let first = fixture.retrying("a").await;
     let second = fixture.due("a").await;
     fixture.due("a").await;
     fixture.store.cancel(second, TIMEOUT).await.unwrap();
     assert_eq!(fixture.lease_due(10).await, []);
-    assert_eq!(fixture.record(first).await.state, JobState::Delayed);
+    assert_eq!(fixture.record(first).await.state, JobState::Retrying);
 }
 
 pub(in crate::backend) async fn group_keeps_order_under_random_operations(fixture: StoreFixture) {

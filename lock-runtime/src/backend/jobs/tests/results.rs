@@ -123,7 +123,7 @@ pub(in crate::backend) async fn next_attempt_waits_for_its_delay(fixture: StoreF
     assert_eq!(fixture.settle(&job, again(delay)).await, SettleReply::Settled);
     assert_eq!(fixture.lease_due(1).await, []);
     let record = fixture.record(id).await;
-    assert_eq!((record.state, record.attempts_made), (JobState::Delayed, 1));
+    assert_eq!((record.state, record.attempts_made), (JobState::Retrying, 1));
     assert_eq!((record.error.as_deref(), record.cause), (Some("not yet"), None));
     assert!(record.at >= before + 200, "{before} {}", record.at);
     let job = fixture.lease_soon().await;
@@ -202,7 +202,7 @@ pub(in crate::backend) async fn repeated_result_counts_once(fixture: StoreFixtur
         FindReply::Job(record) => (record.state, record.attempts_made),
         other => panic!("{other:?}"),
     };
-    assert_eq!(again, (JobState::Delayed, 1));
+    assert_eq!(again, (JobState::Retrying, 1));
     let dead = match twice(dead("failed", "no luck")).await {
         FindReply::Job(record) => (record.state, record.attempts_made),
         other => panic!("{other:?}"),

@@ -31,7 +31,7 @@ impl JobTable {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let ids: &mut dyn Iterator<Item = &Uuid> = match state {
             JobState::Due => &mut self.waiting.range(..=(now, Uuid::max())).map(|(_, id)| id),
-            JobState::Delayed => &mut self.waiting.range((now + 1, Uuid::nil())..).map(|(_, id)| id),
+            JobState::Retrying => &mut self.waiting.range((now + 1, Uuid::nil())..).map(|(_, id)| id),
             JobState::Running => &mut self.running.iter().map(|(_, id)| id),
             JobState::Unsupported => &mut self.unsupported.values(),
             JobState::Dead => &mut self.dead.values().rev(),
@@ -56,7 +56,7 @@ impl JobTable {
         let (state, at, worker) = match &job.phase {
             JobPhase::Waiting { .. } if job.due <= now => (JobState::Due, job.due, None),
             JobPhase::Scheduled => (JobState::Scheduled, job.due, None),
-            JobPhase::Waiting { .. } => (JobState::Delayed, job.due, None),
+            JobPhase::Waiting { .. } => (JobState::Retrying, job.due, None),
             JobPhase::Running { until, worker, .. } => (JobState::Running, *until, Some(worker.clone())),
             JobPhase::Unsupported { position } => (JobState::Unsupported, *position / 1_000, None),
             JobPhase::Dead { since: (since, _) } => (JobState::Dead, *since, None),

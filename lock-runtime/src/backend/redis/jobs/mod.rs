@@ -241,7 +241,7 @@ impl JobBackend for RedisJobBackend {
 
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>> {
         let range = (offset.min(MAX_COUNT), limit.min(MAX_LISTED));
-        let script = self.call(&LIST).arg(state.name()).arg(range);
+        let script = self.call(&LIST).arg(state.stored_name()).arg(range);
         Box::pin(self.request("list", script, timeout, reply::listed))
     }
 

@@ -361,7 +361,7 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
     store
         .settle(&settlement(new.id, Uuid::nil(), again(LONG)), TIMEOUT)
         .await?;
-    for state in [JobState::Due, JobState::Delayed, JobState::Running, JobState::Dead] {
+    for state in [JobState::Due, JobState::Retrying, JobState::Running, JobState::Dead] {
         store.list(state, 0, 10, TIMEOUT).await?;
     }
     let now = store.count(TIMEOUT).await?.now;

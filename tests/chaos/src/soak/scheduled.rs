@@ -12,13 +12,13 @@ use super::flags::Plan;
 use super::functions::remind;
 use super::log::{Event, Log};
 
-/// While workers are killed, there is one delayed job for this many other jobs.
+/// While workers are killed, there is one scheduled job for this many other jobs.
 const JOBS_PER_DELAYED: u32 = 10;
 /// The jobs for idle workers. They are so few that none has to wait for a slot.
 const WHILE_IDLE: u32 = 40;
 
-/// Delayed jobs, each with the earliest time at which it may start.
-pub(crate) struct Delayed(Vec<(JobId, SystemTime)>);
+/// Scheduled jobs, each with the earliest time at which it may start.
+pub(crate) struct Scheduled(Vec<(JobId, SystemTime)>);
 
 #[derive(Default)]
 pub(crate) struct Punctuality {
@@ -31,7 +31,7 @@ pub(crate) struct Punctuality {
     pub(crate) lateness: Duration,
 }
 
-impl Delayed {
+impl Scheduled {
     /// Enqueues jobs that become due while workers are killed. About half of them share a key with the other jobs.
     /// The rest have free keys, because a busy key would hide that a job is early.
     pub(crate) async fn under_load(plan: &Plan, locks: &LockManager, log: &Log) -> Result<Self> {
