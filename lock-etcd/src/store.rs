@@ -394,7 +394,7 @@ impl LockStore for EtcdStore {
             .into_iter()
             .zip(records)
             .filter_map(|(key, record)| Some((key.to_owned(), record?)));
-        Ok((
+        Ok(Page::new(
             locks.collect(),
             next.map(|next| next.key().iter().copied().map(char::from).collect()),
         ))

@@ -176,7 +176,7 @@ impl LockStore for MySqlStore {
         }
         let held = self.held(condition).await?;
         let cursor = held.get(PAGE_LEN - 1).map(|(name, _)| name.clone());
-        Ok((held, cursor))
+        Ok(Page::new(held, cursor))
     }
 
     async fn get(&self, key: &str) -> Result<Option<String>, StoreError> {

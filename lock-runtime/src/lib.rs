@@ -136,8 +136,6 @@ pub mod postgres {
     pub use crate::backend::postgres::schema::SCHEMA;
     #[cfg(feature = "__sqlx")]
     pub use crate::builder::sqlx_pool::SqlxPool;
-    #[cfg(feature = "queue")]
-    pub use crate::jobs::IntoJob;
     #[cfg(feature = "sqlx")]
     pub use crate::transaction::sqlx_0_9::tied_transaction::TiedTransaction;
     pub use crate::transaction::tie::Tie;

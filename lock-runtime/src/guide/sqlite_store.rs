@@ -167,11 +167,11 @@ impl LockStore for SqliteStore {
                     break;
                 }
                 if locks.len() == 200 {
-                    return Ok((locks, Some(key)));
+                    return Ok(Page::new(locks, Some(key)));
                 }
                 locks.push((key, LockRecord::new(token, Duration::from_secs_f64(left))));
             }
-            Ok((locks, None))
+            Ok(Page::new(locks, None))
         })
         .await
     }

@@ -208,9 +208,27 @@ impl<S: LockStore> LockStore for Arc<S> {
     }
 }
 
-/// What [`LockStore::list`] returns: locks with their whole keys, and the cursor of the next page,
-/// unless this is the last one.
-pub type Page = (Vec<(String, LockRecord)>, Option<String>);
+/// What [`LockStore::list`] returns.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Page {
+    /// The locks, each with its whole key.
+    pub locks: Vec<(String, LockRecord)>,
+    /// The cursor of the next page, or `None` if this is the last one.
+    pub next: Option<String>,
+}
+
+impl Page {
+    /// Creates a page.
+    ///
+    /// ```
+    /// let last = lock_runtime::store::Page::new(Vec::new(), None);
+    /// ```
+    #[must_use]
+    pub fn new(locks: Vec<(String, LockRecord)>, next: Option<String>) -> Self {
+        Self { locks, next }
+    }
+}
 
 /// Who held a lock when [`LockStore::renew`] or [`LockStore::release`] was called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -491,7 +491,7 @@ impl LockStore for FullStore {
         for key in keys.into_iter().take(100) {
             locks.extend(self.inspect(&key).await?.map(|record| (key, record)));
         }
-        Ok((locks, next))
+        Ok(Page::new(locks, next))
     }
 
     fn orders_fences_across_keys(&self) -> bool {

@@ -188,7 +188,7 @@ impl Admin for LockStoreBackend {
             let Some((backend, prefix, cursor)) = next else {
                 return Ok(None);
             };
-            let (locks, cursor) = backend.page(&prefix, cursor).await?;
+            let Page { locks, next: cursor } = backend.page(&prefix, cursor).await?;
             let next = cursor.is_some().then_some((backend, prefix, cursor));
             Ok(Some((locks.into_iter().map(held_lock).collect(), next)))
         }))

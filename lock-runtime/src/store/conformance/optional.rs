@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::subject::{
     LONG_TTL, MAX_LATENESS, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, ensure_larger, request,
 };
-use crate::store::{LockRecord, LockStore, StoreError};
+use crate::store::{LockRecord, LockStore, Page, StoreError};
 
 /// How long `released` must stay pending while the lock is held.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
@@ -107,7 +107,7 @@ pub(super) async fn list(store: &impl LockStore, prefix: &str) -> Verdict<Option
     let (mut locks, mut cursor) = (Vec::new(), None);
     loop {
         let page = async { if_supported(store.list(prefix, cursor.as_deref()).await) };
-        let Some((page, next)) = request("list", page).await? else {
+        let Some(Page { locks: page, next }) = request("list", page).await? else {
             return Ok(None);
         };
         locks.extend(page);
