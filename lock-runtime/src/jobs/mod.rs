@@ -25,6 +25,7 @@ pub use self::inspect::job::{Job, JobOutcome};
 pub use self::inspect::queue::Queue;
 pub use self::ticket::{InvalidTicket, Ticket};
 pub use self::worker::Worker;
+pub use self::worker::report::{Failure, Report};
 pub use crate::backend::jobs::{Cancellation, JobState, QueueCounts};
 pub use crate::job_settings::TracePropagation;
 

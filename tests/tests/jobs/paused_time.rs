@@ -114,12 +114,12 @@ async fn job_is_due_after_exactly_its_time() {
     let shop = Shop::new(&locks);
     enqueue(&locks, &shop, "delay").delay(HOUR).await.unwrap();
     sleep(HOUR).await;
-    shop.worker(&locks).run_until_idle().await.unwrap();
+    assert_eq!(shop.worker(&locks).run_until_idle().await.unwrap().failures(), []);
     assert_eq!(shop.finished(), ["delay"]);
     enqueue(&locks, &shop, "at").at(SystemTime::now() + HOUR).await.unwrap();
     sleep(HOUR).await;
     enqueue(&locks, &shop, "now").at(SystemTime::now()).await.unwrap();
-    shop.worker(&locks).run_until_idle().await.unwrap();
+    assert_eq!(shop.worker(&locks).run_until_idle().await.unwrap().failures(), []);
     assert_eq!(shop.finished(), ["delay", "at", "now"]);
 }
 
@@ -171,6 +171,6 @@ async fn real_time_between_two_jobs_delays_neither() {
         std::thread::sleep(Duration::from_millis(30));
     }
     sleep(HOUR).await;
-    shop.worker(&locks).run_until_idle().await.unwrap();
+    assert_eq!(shop.worker(&locks).run_until_idle().await.unwrap().failures(), []);
     assert_eq!(shop.finished(), ["first", "second"]);
 }

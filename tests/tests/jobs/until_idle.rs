@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_runtime::jobs::JobState;
+use lock_runtime::jobs::{JobState, Report};
 use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, each_backend, on_each_server, poll_until, spawn, within};
 use tokio::time::sleep;
 
@@ -14,19 +14,19 @@ use crate::support::{
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-async fn drain(shop: &Shop, locks: &LockManager) {
+async fn drain(shop: &Shop, locks: &LockManager) -> Report {
     let worker = shop.worker(locks).concurrency(2).run_until_idle();
     within(TIMEOUT, "the worker is idle", spawn(worker))
         .await
         .unwrap()
-        .unwrap();
+        .unwrap()
 }
 
 #[tokio::test]
 async fn worker_runs_backlog_and_leaves_jobs_for_later() {
     each_backend(async |fixture: Fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        drain(&shop, locks).await;
+        assert_eq!(drain(&shop, locks).await.done(), 0);
         let ship = |order, action| {
             locks
                 .queue()
@@ -37,8 +37,11 @@ async fn worker_runs_backlog_and_leaves_jobs_for_later() {
         }
         let later = ship(0, Action::Succeed).delay(DAY).await.unwrap();
         shop.enqueue_free(4, "dead", fail()).await;
-        drain(&shop, locks).await;
-        assert_eq!(shop.finished().len(), 20);
+        let report = drain(&shop, locks).await;
+        assert_eq!(
+            (shop.finished().len(), report.done(), report.failures().len()),
+            (20, 20, 1)
+        );
         assert_eq!(counts(locks).await, [0, 0, 0, 1]);
         assert_eq!(get_job(locks, later).await.state(), JobState::Scheduled);
     })
@@ -56,7 +59,8 @@ async fn retry_that_is_not_due_stays_with_jobs_behind_it() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let failing = locks.queue().enqueue(fail_for_an_hour(1)).await.unwrap();
         shop.enqueue(1, "behind", Action::Succeed).await;
-        drain(&shop, locks).await;
+        assert_eq!(drain(&shop, locks).await.failures()[0].ticket(), failing);
+        assert_eq!(drain(&shop, locks).await.failures(), []);
         assert_eq!(get_job(locks, failing).await.attempts_made(), 1);
         assert_eq!(counts(locks).await, [1, 1, 0, 0]);
     })
@@ -83,7 +87,7 @@ async fn worker_waits_for_lock_and_for_other_workers() {
         })
         .await;
         shop.open_gate(1);
-        idle.await;
+        assert_eq!(idle.await.done(), 1);
         assert_eq!(shop.finished(), ["parked", "elsewhere"]);
         other.await.unwrap().unwrap();
     })
@@ -96,10 +100,15 @@ async fn only_worker_that_can_run_job_waits_for_it() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         shop.enqueue_free(1, "first", Action::Succeed).await;
         shop.enqueue(1, "second", Action::Succeed).await;
-        let old = old_worker(&shop, locks).run_until_idle();
-        within(TIMEOUT, "the old worker is idle", old).await.unwrap();
+        // The second worker finds the first job marked already.
+        for _ in 0..2 {
+            let old = old_worker(&shop, locks).run_until_idle();
+            let report = within(TIMEOUT, "the old worker is idle", old).await.unwrap();
+            let lacks_state = report.failures().iter().map(|failure| failure.error().contains("Shop"));
+            assert_eq!(Vec::from_iter(lacks_state), [true; 2], "{report:?}");
+        }
         until_unsupported(locks, 1).await;
-        drain(&shop, locks).await;
+        assert_eq!(drain(&shop, locks).await.failures(), []);
         assert_eq!(shop.finished(), ["first", "second"]);
     })
     .await;
@@ -129,6 +138,22 @@ async fn worker_runs_all_jobs_of_dead_worker(backend: Backend) {
     let locks = LockManager::connect(server.url()).await.unwrap();
     let shop = Shop::new(&locks);
     shop.open_gate(JOBS);
-    drain(&shop, &locks).await;
+    assert_eq!(drain(&shop, &locks).await.failures(), []);
     assert_eq!(shop.finished().len(), JOBS);
+}
+
+#[tokio::test]
+async fn report_names_function_key_and_message_of_panic() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        shop.enqueue_free(7, "job", Action::Panic("wrong total".into())).await;
+        let report = drain(&shop, locks).await;
+        let failures = Vec::from_iter(report.failures().iter().map(ToString::to_string));
+        assert_eq!(
+            failures,
+            ["jobs::functions::ship_one_attempt for `order:7`: wrong total"]
+        );
+        assert_eq!(report.done(), 0);
+    })
+    .await;
 }

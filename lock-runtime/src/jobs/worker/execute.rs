@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use tokio::sync::watch;
 use tracing::Instrument;
 
+use super::report::Report;
 use super::telemetry;
 use super::turn::{Turn, with_jitter};
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
@@ -37,6 +38,8 @@ pub(super) struct WorkerContext {
     pub(super) state: WorkerState,
     /// The unsupported functions that this worker has already warned about.
     pub(super) reported_functions: Mutex<HashSet<String>>,
+    /// `None` unless the caller gets it, because it grows with each failure.
+    pub(super) report: Mutex<Option<Report>>,
     /// Sent after each poll: false if the poll has found no job, and no earlier one is left.
     pub(super) is_busy: watch::Sender<bool>,
     pub(super) waiting_slots: Arc<WaitingSlots>,
@@ -44,13 +47,23 @@ pub(super) struct WorkerContext {
 
 impl WorkerContext {
     pub(super) fn supports(&self, payload: &str) -> bool {
-        let supports = || {
-            let payload = Payload::decode(payload).ok()?;
-            let function = self.functions.get(&payload.function)?;
-            function.check(&payload.arguments, &self.state).ok()
-        };
+        self.check(payload).is_ok()
+    }
+
+    /// Says why this worker cannot run a job.
+    pub(super) fn check(&self, payload: &str) -> Result<(), String> {
+        let payload =
+            Payload::decode(payload).map_err(|(Undecodable::Newer(reason) | Undecodable::Broken(reason))| reason)?;
+        let path = &payload.function;
+        let function = self
+            .functions
+            .get(path)
+            .ok_or_else(|| self.functions.explain_missing(path))?;
         // Deserializing the arguments runs user code, which can panic.
-        catch_unwind(AssertUnwindSafe(supports)).ok().flatten().is_some()
+        match catch_unwind(AssertUnwindSafe(|| function.check(&payload.arguments, &self.state))) {
+            Ok(checked) => checked.map_err(|unreadable| unreadable.reason),
+            Err(panic) => Err(panic_message(&*panic).unwrap_or(NO_MESSAGE).to_owned()),
+        }
     }
 
     fn report_unsupported(&self, function: &str, job: &LeasedJob, reason: &str) {
@@ -74,6 +87,9 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
             Err(Undecodable::Newer(reason)) => JobResult::unsupported(FailureReason::Unreadable, &reason),
             Err(Undecodable::Broken(reason)) => JobResult::dead(FailureReason::Unreadable, &reason),
         };
+        if let Some(report) = &mut *context.report.lock() {
+            report.record(job, &result);
+        }
         match turn.settle(result.clone()).await {
             Ok(reply) => telemetry::run_settled(&span, job, &result, reply, manager),
             Err(failure) => telemetry::not_settled(manager, job, &failure.reason),

@@ -4,6 +4,7 @@ mod execute;
 mod idle;
 mod job_lease;
 mod poll;
+pub(super) mod report;
 mod slots;
 mod telemetry;
 mod turn;
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 
 use self::execute::WorkerContext;
 use self::poll::Settings;
+use self::report::Report;
 use crate::error::LockError;
 use crate::jobs::client::JobClient;
 use crate::jobs::declare::arguments::Unreadable;
@@ -234,7 +236,7 @@ impl Worker {
     /// Dropping the future drops the running bodies and releases their locks. Other workers run
     /// their jobs again.
     pub async fn run_until<F: Future>(self, stop: F) -> Result<(), LockError> {
-        self.run(|_, _| stop).await
+        self.run(None, |_, _| stop).await.map(drop)
     }
 
     /// Runs jobs until none that this worker can run is due, running or waiting for its lock, here
@@ -243,7 +245,7 @@ impl Worker {
     /// Jobs for later stay in the queue. So do retries that are not due yet, and the jobs behind
     /// them. But it waits for the retry of a job whose worker has died.
     ///
-    /// A job that fails is no error here: see [`counts`](crate::jobs::Queue::counts).
+    /// A job that fails or panics is no error here, so **check the report**.
     ///
     /// ```
     /// use lock_runtime::{LockError, LockManager, distributed_lock};
@@ -257,19 +259,24 @@ impl Worker {
     /// # async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
     /// locks.queue().enqueue(ship(7)).await?;
-    /// locks.worker().run_until_idle().await?;
-    /// assert_eq!(locks.queue().counts().await?.due, 0);
+    /// let report = locks.worker().run_until_idle().await?;
+    /// assert_eq!(report.failures(), []);
+    /// assert_eq!(report.done(), 1);
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// It also returns when the manager is shut down. Errors, panics and cancel safety are those of
     /// [`run_until`](Self::run_until).
-    pub async fn run_until_idle(self) -> Result<(), LockError> {
-        self.run(idle::until_idle).await
+    pub async fn run_until_idle(self) -> Result<Report, LockError> {
+        self.run(Some(Report::default()), idle::until_idle).await
     }
 
-    async fn run<F: Future>(self, stop: impl FnOnce(Arc<WorkerContext>, JobClient) -> F) -> Result<(), LockError> {
+    async fn run<F: Future>(
+        self,
+        report: Option<Report>,
+        stop: impl FnOnce(Arc<WorkerContext>, JobClient) -> F,
+    ) -> Result<Report, LockError> {
         // The future is often spawned and never awaited. No error of a worker has a key to redact.
         let log = |error: &LockError| crate::telemetry::stopped("a job worker", error, false);
         let (functions, client) = self.prepare().inspect_err(log)?;
@@ -278,6 +285,7 @@ impl Worker {
             functions,
             state: self.state,
             reported_functions: Mutex::default(),
+            report: Mutex::new(report),
             is_busy: watch::Sender::new(true),
             waiting_slots: Arc::new(WaitingSlots {
                 concurrency: self.settings.concurrency,
@@ -291,7 +299,7 @@ impl Worker {
             () = poll::run_until(self.settings, Arc::clone(&context), client.clone(), stop) => {}
             () = counts => {}
         }
-        Ok(())
+        Ok(context.report.lock().take().unwrap_or_default())
     }
 
     fn prepare(&self) -> Result<(Functions, JobClient), LockError> {
