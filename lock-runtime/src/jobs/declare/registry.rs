@@ -5,6 +5,7 @@ use std::any::{Any, TypeId, type_name};
 use std::collections::{BTreeMap, HashSet};
 use std::future::Future;
 use std::marker::PhantomData;
+use std::panic::Location;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ pub type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// An annotated function and everything a worker needs to run it.
 pub struct Function {
     pub(crate) path: &'static str,
+    /// Tells two copies of one function from two functions with one path.
+    location: &'static Location<'static>,
     /// The function's paths in earlier versions of the application.
     formerly: &'static [&'static str],
     pub(crate) retry_delay: Duration,
@@ -33,6 +36,7 @@ pub struct Function {
 impl Function {
     /// Creates a `Function`. `retry_delay` and `attempts` are the attribute's options.
     #[must_use]
+    #[track_caller]
     pub const fn new(
         path: &'static str,
         retry_delay: Duration,
@@ -42,6 +46,7 @@ impl Function {
     ) -> Self {
         Self {
             path,
+            location: Location::caller(),
             formerly: &[],
             retry_delay,
             attempts,
@@ -258,6 +263,9 @@ impl Functions {
             let path = function.path;
             for known in std::iter::once(&path).chain(function.formerly) {
                 if let Some(other) = by_path.insert(known, function) {
+                    if other.path == path && other.location == function.location {
+                        return Err(linked_twice_text(path));
+                    }
                     problems.push(same_path_text(known, function, other));
                 }
             }
@@ -341,6 +349,15 @@ fn crate_name(path: &str) -> &str {
     path.split_once("::").map_or(path, |(name, _)| name)
 }
 
+fn linked_twice_text(path: &str) -> String {
+    let name = crate_name(path);
+    format!(
+        "`{path}` is linked twice, so a worker cannot tell which copy to run. In the unit tests of `{name}`, the cause \
+         is a dev-dependency that depends on `{name}`; move the tests that start a worker to its `tests` folder. In a \
+         binary, import the module from the library instead of declaring it again with `mod`"
+    )
+}
+
 fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
     if one.path == other.path {
         return format!(
@@ -393,6 +410,7 @@ mod tests {
     #[test]
     fn duplicate_path_or_state_type_is_rejected() {
         assert!(refusal(&[&SHIP, &TWIN]).contains("have the path `shop::ship`"));
+        assert!(refusal(&[&RENAMED, &RENAMED]).contains("a dev-dependency that depends on `shop`"));
         assert!(refusal(&[&ALIASED]).contains("two `#[state]` parameters of the type `u8`"));
         for rivals in [[&RENAMED, &SHIP], [&SHIP, &RENAMED]] {
             let refusal = refusal(&rivals);
