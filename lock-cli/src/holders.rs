@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::hold_status::{Status, is_standby};
 use crate::output::{Table, age, duration, print_line, printable, report, timestamp};
 use crate::server::Server;
-use crate::{CliError, Exit};
+use crate::{CliError, Exit, confirm};
 
 /// Locks are sorted and printed in batches of this size, so that output starts before all of them
 /// are read.
@@ -192,10 +192,24 @@ pub(crate) async fn list(
     listed.map(|()| Exit::Success)
 }
 
-pub(crate) async fn forget(server: &Server, key: &str, as_json: bool) -> Result<Exit, CliError> {
-    let mut outcome = Exit::NothingDone;
+pub(crate) async fn forget(server: &Server, key: &str, yes: bool, as_json: bool) -> Result<Exit, CliError> {
+    let (mut outcome, mut has_asked) = (Exit::NothingDone, false);
     for namespace in server.namespaces().await? {
-        if server.in_namespace(&namespace)?.forget(key).await? {
+        let locks = server.in_namespace(&namespace)?;
+        if !yes {
+            let result = admin::cached_result(&locks, key.into()).await?;
+            if result.is_none() && admin::schedule(&locks, key.into()).await?.is_none() {
+                continue;
+            }
+            confirm::require_terminal("delete the result")?;
+            has_asked = true;
+            if !confirm::ask(&format!(
+                "The work for {key:?} in the namespace {namespace:?} can then run again. Forget it?"
+            ))? {
+                continue;
+            }
+        }
+        if locks.forget(key).await? {
             outcome = Exit::Success;
             let line = format!(
                 "deleted the stored result of {key:?}; the function can run again, and a schedule counts as new"
@@ -203,7 +217,7 @@ pub(crate) async fn forget(server: &Server, key: &str, as_json: bool) -> Result<
             report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
         }
     }
-    if outcome == Exit::NothingDone {
+    if outcome == Exit::NothingDone && !has_asked {
         eprintln!("no result is cached for {key:?} {server}, and it has no schedule");
     }
     Ok(outcome)

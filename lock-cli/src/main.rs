@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests may panic"))]
 
 mod confirm;
+mod encoded_key;
 mod hold_status;
 mod holders;
 mod mysql;
@@ -103,6 +104,9 @@ enum OperatorCommand {
     Forget {
         /// The key, without the namespace
         key: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// Show job counts, unfinished and scheduled jobs, and dead letters (jobs that failed
     /// permanently)
@@ -221,7 +225,7 @@ async fn operate(server: ServerArgs, command: OperatorCommand, json: bool) -> Re
         OperatorCommand::Show { key, value } => show::run(&server.await?, &key, value, json).await,
         OperatorCommand::Watch { prefix } => watch::run(&server.await?, &prefix, json).await,
         OperatorCommand::Release { key, yes } => release::run(&server.await?, &key, yes, json).await,
-        OperatorCommand::Forget { key } => holders::forget(&server.await?, &key, json).await,
+        OperatorCommand::Forget { key, yes } => holders::forget(&server.await?, &key, yes, json).await,
         OperatorCommand::Queue { change: None } => queue::show(&server.await?, json).await,
         OperatorCommand::Queue { change: Some(change) } => queue::change(&server.await?, change, json).await,
         OperatorCommand::Schedules { change } => match change {

@@ -5,12 +5,16 @@ use lock_runtime::admin;
 use crate::holders::{Held, explain_tie, owner_and_others, say_free};
 use crate::output::{duration, report};
 use crate::server::Server;
-use crate::{CliError, Exit, confirm};
+use crate::{CliError, Exit, confirm, encoded_key};
 
 pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) -> Result<Exit, CliError> {
-    let held = match &server.find(key).await?[..] {
+    let candidates = server.candidates(key).await?;
+    let held = match &server.find(&candidates).await?[..] {
         [] => {
             say_free(server, key);
+            if let Some(hint) = encoded_key::hint(&candidates).await {
+                eprintln!("{hint}");
+            }
             return Ok(Exit::NothingDone);
         }
         [held] => held.clone(),

@@ -279,12 +279,11 @@ impl Server {
         failure.map_or(Ok(found), |error| Err(error.into()))
     }
 
-    /// Returns the holders of `key`, at most one per namespace. The key may include the namespace
-    /// prefix, as it does in Redis.
-    pub(crate) async fn find(&self, key: &str) -> Result<Vec<Held>, CliError> {
+    /// Returns the holders of the `candidates`.
+    pub(crate) async fn find(&self, candidates: &[Candidate]) -> Result<Vec<Held>, CliError> {
         let (mut found, mut failure) = (Vec::new(), None);
-        for candidate in self.candidates(key).await? {
-            match self.holder(&candidate).await {
+        for candidate in candidates {
+            match self.holder(candidate).await {
                 Ok(held) => found.extend(held),
                 Err(error) if candidate.is_used => failure = Some(error),
                 Err(_) => {}
@@ -349,6 +348,7 @@ impl Server {
 }
 
 /// A namespace and key that the key on the command line could refer to.
+#[derive(Clone)]
 pub(crate) struct Candidate {
     pub(crate) locks: LockManager,
     pub(crate) namespace: String,

@@ -17,7 +17,7 @@ use crate::queue::{
 };
 use crate::schedules::Scheduled;
 use crate::server::{Candidate, Server};
-use crate::{CliError, Exit};
+use crate::{CliError, Exit, encoded_key};
 
 /// The maximum number of unfinished jobs, of scheduled jobs, and of dead letters, listed for a key.
 const JOBS: u32 = 20;
@@ -91,7 +91,8 @@ pub(crate) async fn run(server: &Server, key: &str, with_value: bool, as_json: b
 /// Returns a report for each namespace that knows `key`, and warnings about what may be missing.
 pub(crate) async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec<String>), CliError> {
     let (mut reports, mut warnings, mut failures) = (Vec::new(), Vec::new(), Failures::new());
-    for candidate in server.candidates(key).await? {
+    let candidates = server.candidates(key).await?;
+    for candidate in candidates.iter().cloned() {
         let (report, failed) = Report::read(server, candidate).await;
         if report.candidate.is_used {
             failures.extend(failed);
@@ -121,6 +122,9 @@ pub(crate) async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec
         LockError::Unavailable { reason, .. } => format!("could not read the {part}: {reason}"),
         error => format!("could not read the {part}: {error}"),
     }));
+    if reports.iter().all(|report| report.held.is_none()) {
+        warnings.extend(encoded_key::hint(&candidates).await);
+    }
     Ok((reports, warnings))
 }
 

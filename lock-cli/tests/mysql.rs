@@ -52,7 +52,7 @@ async fn run_list_show_release_and_forget_work() {
     let once = locks.lock("import").run_once(TIMEOUT * 10, async { Ok::<_, ()>(42) });
     once.await.unwrap().unwrap();
     assert_exit(&url, "show import --value", 0, "value: 42");
-    assert_exit(&url, "forget import", 0, "deleted");
+    assert_exit(&url, "forget import --yes", 0, "deleted");
     assert_exit(&url, "show import", 1, "is not held");
 
     assert_exit("mysql://db", "run backup -- true", 2, "names no database");

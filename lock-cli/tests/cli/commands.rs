@@ -301,7 +301,9 @@ async fn forget_deletes_cached_result() {
         request.await.unwrap().unwrap()
     };
     assert_eq!((job(1).await, job(2).await), (1, 1));
-    let forgotten = run(&url, &["forget", "nightly"]);
+    let unasked = run(&url, &["forget", "nightly"]);
+    assert!(unasked.code == 2 && unasked.errors.contains("--yes"), "{unasked:?}");
+    let forgotten = run(&url, &["forget", "nightly", "--yes"]);
     assert!(
         forgotten.code == 0 && forgotten.output.contains("can run again"),
         "{forgotten:?}"
@@ -561,4 +563,18 @@ async fn list_scans_foreign_keys_once_and_reports_progress() {
         .split(',')
         .next();
     assert!(calls.unwrap().parse::<u32>().unwrap() < 600, "{calls:?}");
+}
+
+#[tokio::test]
+async fn show_and_release_name_the_encoded_form_that_is_held() {
+    let server = RedisServer::start();
+    let (locks, user, url) = (web_1(&server).await, "ann lee", "https://shop/a/b:c");
+    let key = lock_runtime::key!("page:<user>/<url>");
+    let _guard = locks.lock(&key).acquire().await.unwrap();
+    let typed = format!("page:{user}/{url}");
+    for arguments in [&["show", &typed][..], &["release", &typed, "--yes"]] {
+        let missed = run(&server.url(), arguments);
+        assert!(missed.code == 1 && missed.errors.contains(key.as_str()), "{missed:?}");
+    }
+    assert!(locks.inspect(key).await.unwrap().is_some());
 }
