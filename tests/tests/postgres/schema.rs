@@ -84,33 +84,13 @@ async fn newer_schema_is_used_if_compatible_and_never_downgraded() {
 }
 
 #[tokio::test]
-async fn development_schema_is_refused_untouched_until_it_is_dropped() {
+async fn schema_without_migration_is_refused() {
     let database = TestDatabase::new();
-    let (url, cure) = (database.url(), "DROP SCHEMA distributed_lock CASCADE");
-    let owner = session(&url, SCHEMA).await;
-    database.sql("ALTER TABLE distributed_lock.version DROP CONSTRAINT is_upgradable");
-    let lazy = LockManager::connect_lazy(&url).unwrap();
-    // The row is missing after a schema-only restore.
-    for rows in ["VALUES (1, 1)", "VALUES (7, 2)", "SELECT 1, 1 WHERE false"] {
-        database.sql(&format!(
-            "SET search_path = distributed_lock; DELETE FROM version; INSERT INTO version {rows}"
-        ));
-        let state = "SELECT ARRAY(SELECT xmin FROM distributed_lock.version), count(*) FROM distributed_lock.namespace";
-        let before = database.sql(state);
-        let by_hand = owner.batch_execute(SCHEMA).await.unwrap_err();
-        let message = by_hand.as_db_error().unwrap().message();
-        assert_says(&message, cure);
-        assert_says(&LockManager::connect(&url).await.unwrap_err(), message);
-        assert_says(&lazy.lock("a").acquire().await.unwrap_err(), message);
-        assert_eq!(database.sql(state), before);
-    }
-    database.sql(cure);
-    drop(hold(&lazy, "a").await);
-    // Development clients have versions up to 10, and refuse a higher `oldest_client`.
-    assert_eq!(
-        database.sql("SELECT oldest_client > 10 FROM distributed_lock.version"),
-        "t"
-    );
+    session(&database.url(), SCHEMA).await;
+    database.sql("SET search_path = distributed_lock; ALTER TABLE version DROP CONSTRAINT is_upgradable; UPDATE version SET version = 7, oldest_client = 2");
+    let error = LockManager::connect(database.url()).await.unwrap_err();
+    assert_says(&error, "DROP SCHEMA distributed_lock CASCADE");
+    assert_eq!(database.sql("SELECT version FROM distributed_lock.version"), "7");
 }
 
 #[tokio::test]

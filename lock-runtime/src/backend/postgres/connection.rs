@@ -40,7 +40,7 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     AND starts_with(query, 'CALL distributed_lock.run') AND query_start < now() - interval '50 ms')";
 
 /// Selects why the server cannot store locks (NULL if it can), whether the schema exists, the
-/// server process id, the default isolation level, and whether the schema can be upgraded. It
+/// server process id and the default isolation level. It
 /// changes nothing, because others may use the session too.
 const CHECK_SERVER: &str = "SELECT CASE
     WHEN version() ~ 'PGlite|Emscripten' THEN 'this server is PGlite, whose clients all share one session, so it cannot keep their transactions apart; use a PostgreSQL server, or the URL `memory://`'
@@ -49,16 +49,13 @@ const CHECK_SERVER: &str = "SELECT CASE
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
     WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'the encoding of this database cannot represent all lock keys; use a database with the encoding UTF8'
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
-    pg_backend_pid(), current_setting('default_transaction_isolation'),
-    EXISTS (SELECT FROM pg_constraint JOIN pg_namespace n ON n.oid = connamespace WHERE nspname = 'distributed_lock' AND conname = 'is_upgradable')";
+    pg_backend_pid(), current_setting('default_transaction_isolation')";
 
 /// A connection to the primary. Closed on drop.
 pub(super) struct Connection {
     pub(super) client: Client,
     /// True if any version of the schema existed at login.
     pub(super) had_schema: bool,
-    /// False if that schema is from a development version (see `sql/tables.sql`).
-    pub(super) is_schema_upgradable: bool,
     /// True if there is a pooler between this client and the server.
     pub(super) is_pooled: bool,
     /// True if transactions begin as `SERIALIZABLE`, which this client cannot change behind a
@@ -161,7 +158,6 @@ impl Connection {
         }
         Ok(Self {
             had_schema: row.try_get(1).map_err(classify)?,
-            is_schema_upgradable: row.try_get(4).map_err(classify)?,
             is_pooled,
             is_serializable: is_pooled && isolation == "serializable",
             round_trip,

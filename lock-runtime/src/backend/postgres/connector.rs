@@ -128,9 +128,6 @@ impl Connector {
             )
         };
         if connection.had_schema {
-            if !connection.is_schema_upgradable {
-                return Err(schema::not_upgradable());
-            }
             let (is_current, registered, prepared) = begin().await;
             if is_current? {
                 return registered.and(prepared);

@@ -141,12 +141,3 @@ impl Schema<'_> {
         Ok(has_lock == Some("t"))
     }
 }
-
-/// `sql/tables.sql` raises the same error.
-pub(super) fn not_upgradable() -> BackendError {
-    BackendError::permanent(
-        "the schema `distributed_lock` is from a development version of lock-runtime, and cannot be upgraded; drain \
-         the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached results \
-         and the last runs of schedules",
-    )
-}

@@ -4,8 +4,7 @@ BEGIN
     CREATE SCHEMA distributed_lock;
   END IF;
   -- This table has one row. A client can use this schema if the client's version is between
-  -- `oldest_client` and `version`. Versions 1 to 10 were development versions, which have no
-  -- migration. The constraint tells them apart even if the row is missing.
+  -- `oldest_client` and `version`. Clients up to version 15 require the constraint.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY,
     oldest_client integer NOT NULL, CONSTRAINT is_upgradable CHECK (version > 10));
   IF NOT EXISTS (SELECT FROM pg_constraint
