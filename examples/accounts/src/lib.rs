@@ -20,17 +20,35 @@ pub enum Error {
     Database(#[from] sqlx::Error),
 }
 
-/// Returns the number of the receipt. `id` is the client's idempotency key.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+#[serde(transparent)]
+pub struct Receipt {
+    pub number: i64,
+    #[serde(skip)] // so it is false in a replay
+    pub is_new: bool,
+}
+
+/// Returns the idempotency key for this header, or `None` if it is invalid. A request without the
+/// header is never a repeat.
+pub fn idempotency_key(header: Option<&[u8]>) -> Option<String> {
+    match header {
+        None => Some(uuid::Uuid::new_v4().to_string()),
+        Some([]) => None, // all such requests would share a result
+        Some(key) => String::from_utf8(key.to_vec()).ok(),
+    }
+}
+
+/// `id` is the client's idempotency key.
 #[distributed_lock(
     key = "payment:<customer>:<id>",
     on_conflict = "retry",
     once = "24h",
     fingerprint = cents,
 )]
-pub async fn pay(pool: &PgPool, customer: i64, id: &str, cents: i64) -> Result<i64, Error> {
+pub async fn pay(pool: &PgPool, customer: i64, id: &str, cents: i64) -> Result<Receipt, Error> {
     let mut tx = TiedTransaction::begin(pool).await?;
-    let receipt = book(&mut tx, customer, cents).await?;
-    Ok(tx.commit_with(receipt).await?)
+    let number = book(&mut tx, customer, cents).await?;
+    Ok(tx.commit_with(Receipt { number, is_new: true }).await?)
 }
 
 pub async fn book(db: &mut PgConnection, customer: i64, cents: i64) -> sqlx::Result<i64> {

@@ -4,11 +4,11 @@ use std::net::TcpListener;
 
 use actix_web::error::{ErrorBadRequest, ErrorInternalServerError};
 use actix_web::web::{Data, Path, post};
-use actix_web::{App, HttpRequest, HttpServer};
+use actix_web::{App, HttpRequest, HttpResponse, HttpServer};
 use lock_runtime::{LockManager, shield};
 use sqlx::PgPool;
 
-use crate::{Error, pay, shutdown};
+use crate::{Error, idempotency_key, pay, shutdown};
 
 impl From<Error> for actix_web::Error {
     fn from(error: Error) -> Self {
@@ -22,14 +22,21 @@ impl From<Error> for actix_web::Error {
     }
 }
 
-async fn post_payment(pool: Data<PgPool>, path: Path<(i64, i64)>, request: HttpRequest) -> actix_web::Result<String> {
+async fn post_payment(
+    pool: Data<PgPool>,
+    path: Path<(i64, i64)>,
+    request: HttpRequest,
+) -> actix_web::Result<HttpResponse> {
     let (customer, cents) = path.into_inner();
-    let id = request.headers().get("idempotency-key").and_then(|id| id.to_str().ok());
-    let id = id.filter(|id| !id.is_empty()).map(str::to_owned);
-    let id = id.ok_or_else(|| ErrorBadRequest("no Idempotency-Key"))?;
+    let header = request.headers().get("idempotency-key").map(|key| key.as_bytes());
+    let id = idempotency_key(header).ok_or_else(|| ErrorBadRequest("invalid Idempotency-Key"))?;
     // `HttpRequest` is not `Send`, so only owned values move into the shield.
     let receipt = shield(async move { pay(&pool, customer, &id, cents).await }).await?;
-    Ok(receipt.to_string())
+    let mut response = HttpResponse::Ok();
+    if !receipt.is_new {
+        response.insert_header(("idempotent-replayed", "true"));
+    }
+    Ok(response.body(receipt.number.to_string()))
 }
 
 pub async fn serve(listener: TcpListener, pool: PgPool, locks: LockManager) -> std::io::Result<()> {

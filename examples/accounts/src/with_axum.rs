@@ -12,7 +12,7 @@ use sqlx::PgPool;
 use tokio::net::TcpListener;
 use tower_http::timeout::TimeoutLayer;
 
-use crate::{Error, pay, shutdown};
+use crate::{Error, idempotency_key, pay, shutdown};
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
@@ -30,10 +30,12 @@ async fn post_payment(
     State(pool): State<PgPool>,
     Path((customer, cents)): Path<(i64, i64)>,
     headers: HeaderMap,
-) -> axum::response::Result<String> {
-    let id = headers.get("idempotency-key").and_then(|id| id.to_str().ok());
-    let id = id.filter(|id| !id.is_empty()).ok_or(StatusCode::BAD_REQUEST)?;
-    Ok(pay(&pool, customer, id, cents).await?.to_string())
+) -> axum::response::Result<impl IntoResponse> {
+    let header = headers.get("idempotency-key").map(|key| key.as_bytes());
+    let id = idempotency_key(header).ok_or(StatusCode::BAD_REQUEST)?;
+    let receipt = pay(&pool, customer, &id, cents).await?;
+    let replayed = (!receipt.is_new).then_some([("idempotent-replayed", "true")]);
+    Ok((replayed, receipt.number.to_string()))
 }
 
 pub async fn serve(listener: TcpListener, pool: PgPool, locks: LockManager) -> std::io::Result<()> {

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use lock_runtime::{LockManager, ShieldLayer};
 use sqlx::PgPool;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
+use uuid::Uuid;
 
 use self::payments_server::{Payments, PaymentsServer};
 use crate::{Error, pay, shutdown};
@@ -47,11 +49,18 @@ struct Bank(PgPool);
 impl Payments for Bank {
     async fn pay(&self, request: Request<PayRequest>) -> Result<Response<PayReply>, Status> {
         let PayRequest { customer, id, cents } = request.into_inner();
-        if id.is_empty() {
-            return Err(Status::invalid_argument("no id"));
-        }
+        // protobuf does not tell an empty string from a missing one.
+        let id = if id.is_empty() { Uuid::new_v4().to_string() } else { id };
         let receipt = pay(&self.0, customer, &id, cents).await?;
-        Ok(Response::new(PayReply { receipt }))
+        let mut response = Response::new(PayReply {
+            receipt: receipt.number,
+        });
+        if !receipt.is_new {
+            response
+                .metadata_mut()
+                .insert("idempotent-replayed", MetadataValue::from_static("true"));
+        }
+        Ok(response)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The database code of `guide::protecting_data`. A `tidy` test checks that the guide matches it.
+//! The guide's code that needs sqlx or mockall. A `tidy` test checks that the guide matches it.
 
 use accounts::Error;
 use lock_runtime::jobs::PreparedJob;
@@ -109,4 +109,27 @@ async fn write_with_stale_fencing_token_is_rejected() -> Result<(), Box<dyn std:
     assert!(late.is_err_and(|error| error.to_string().contains("later holder")));
     assert_eq!(server.sql("SELECT notes FROM orders"), "ab");
     Ok(())
+}
+
+struct Post;
+
+#[mockall::automock]
+trait Courier {
+    async fn send(&self, id: u64) -> Result<(), Error>;
+}
+
+impl Courier for Post {
+    #[distributed_lock(key = "order:<id>")]
+    async fn send(&self, id: u64) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn mock_of_trait_takes_no_lock() -> Result<(), Error> {
+    let (locks, mut mock) = (LockManager::in_memory(), MockCourier::new());
+    let (_default, _held) = (locks.set_default(), locks.lock("order:7").acquire().await?);
+    assert!(matches!(Post.send(7).await, Err(Error::Lock(error)) if error.is_conflict()));
+    mock.expect_send().once().returning(|_| Ok(()));
+    mock.send(7).await
 }

@@ -61,7 +61,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (is_tied, retries) = (protection == "tie", protection == "retry");
     let handler = async move |Path(customer)| {
         let receipt = match (is_tied, retries) {
-            (true, _) => pay(&pool, customer, "first", 500).await,
+            (true, _) => pay(&pool, customer, "first", 500).await.map(|receipt| receipt.number),
             (_, true) => pay_with_retries(&pool, customer).await,
             _ => pay_untied(&pool, customer).await,
         };

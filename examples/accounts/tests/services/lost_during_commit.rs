@@ -262,7 +262,7 @@ async fn commit_finishes_while_its_call_is_not_polled() {
     poll_until(&mut call, bank.until_blocked()).await;
     drop(blocker);
     bank.locks.shutdown(Duration::ZERO).await;
-    assert_eq!(call.await.unwrap(), 1);
+    assert_eq!(call.await.unwrap().number, 1);
 }
 
 #[distributed_lock(key = keys[0], once = "1h", manager = bank.locks)]

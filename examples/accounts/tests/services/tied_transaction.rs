@@ -37,9 +37,9 @@ async fn repeated_payment_is_booked_once_even_behind_pgbouncer() {
     let pooler = PgBouncer::to(&bank.server);
     let pooled = pool_for(&pooler.url()).await;
     let _guard = bank.locks.set_default();
-    assert_eq!(pay(&pooled, 1, "a", 500).await.unwrap(), 1);
-    assert_eq!(pay(&bank.pool, 1, "a", 500).await.unwrap(), 1);
-    assert_eq!(pay(&bank.pool, 2, "a", 500).await.unwrap(), 2);
+    assert_eq!(pay(&pooled, 1, "a", 500).await.unwrap().number, 1);
+    assert_eq!(pay(&bank.pool, 1, "a", 500).await.unwrap().number, 1);
+    assert_eq!(pay(&bank.pool, 2, "a", 500).await.unwrap().number, 2);
     let other = pay(&bank.pool, 1, "a", 600).await;
     assert!(matches!(other, Err(Error::Lock(LockError::ResultMismatch { .. }))));
     assert_eq!(bank.receipts(), "1 2");
@@ -152,7 +152,7 @@ async fn payment_dropped_at_each_await_is_booked_once() {
         let first = tokio::time::timeout(patience, pay(&pool, customer, "a", 500)).await;
         assert_idle(&pool).await;
         let receipt = pay(&pool, customer, "a", 500).await.unwrap();
-        assert!(first.map_or(true, |first| first.unwrap() == receipt));
+        assert!(first.map_or(true, |first| first.unwrap().number == receipt.number));
     }
     assert_eq!(bank.server.sql("SELECT count(*) FROM bookings"), "12");
 }

@@ -43,23 +43,32 @@ impl Replica {
     /// Returns the receipt, or the error's HTTP status. gRPC errors are mapped to HTTP statuses.
     /// Dropping the future disconnects the client.
     async fn pay(&self, id: &str) -> Result<i64, u16> {
+        self.send(Some(id)).await.map(|(receipt, _)| receipt)
+    }
+
+    /// Also returns whether the response is marked as a replay.
+    async fn send(&self, id: Option<&str>) -> Result<(i64, bool), u16> {
         if self.is_grpc {
-            return self.pay_with_grpc(id, SOON).await;
+            return self.pay_with_grpc(id.unwrap_or_default(), SOON).await;
         }
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
         stream.set_zero_linger().unwrap();
-        let head = format!("host: bank\r\nconnection: close\r\ncontent-length: 0\r\nidempotency-key: {id}");
+        let key = id.map(|id| format!("\r\nidempotency-key: {id}")).unwrap_or_default();
+        let head = format!("host: bank\r\nconnection: close\r\ncontent-length: 0{key}");
         let request = format!("POST /customers/1/payments/500 HTTP/1.1\r\n{head}\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
         match response[9..12].parse().unwrap() {
-            200 => Ok(response.rsplit('\n').next().unwrap().parse().unwrap()),
+            200 => Ok((
+                response.rsplit('\n').next().unwrap().parse().unwrap(),
+                response.contains("idempotent-replayed: true"),
+            )),
             status => Err(status),
         }
     }
 
-    async fn pay_with_grpc(&self, id: &str, deadline: Duration) -> Result<i64, u16> {
+    async fn pay_with_grpc(&self, id: &str, deadline: Duration) -> Result<(i64, bool), u16> {
         let mut client = PaymentsClient::connect(format!("http://{}", self.address))
             .await
             .unwrap();
@@ -73,7 +82,12 @@ impl Replica {
             Code::Cancelled => 504,
             _ => panic!("{status}"),
         });
-        reply.map(|reply| reply.into_inner().receipt)
+        reply.map(|reply| {
+            (
+                reply.get_ref().receipt,
+                reply.metadata().contains_key("idempotent-replayed"),
+            )
+        })
     }
 
     async fn until_stopped(&mut self) {
@@ -92,7 +106,23 @@ async fn body_finishes_after_client_disconnects() {
         drop(blocker);
         assert_eq!(replica.pay("a").await, Ok(1));
         assert_eq!(replica.pay(&"a".repeat(1_100)).await, Err(400));
-        assert_eq!(replica.pay("").await, Err(400));
+    }
+}
+
+#[tokio::test]
+async fn replay_is_marked_and_request_without_key_is_never_one() {
+    for framework in FRAMEWORKS {
+        let bank = Bank::open().await;
+        let replica = Replica::start(&bank, framework);
+        for (id, reply) in [
+            (Some("a"), (1, false)),
+            (Some("a"), (1, true)),
+            (None, (2, false)),
+            (None, (3, false)),
+        ] {
+            assert_eq!(replica.send(id).await, Ok(reply));
+        }
+        assert_eq!(replica.pay("").await, if replica.is_grpc { Ok(4) } else { Err(400) });
     }
 }
 
