@@ -1,5 +1,7 @@
 //! Finds the programs that the tests need, and installs missing ones from Debian if it has permission.
 
+use std::io::{IsTerminal, stdin};
+
 use anyhow::{Context, Result, bail};
 
 use crate::shell::{Shell, find_program};
@@ -90,7 +92,7 @@ impl Missing {
         }
     }
 
-    /// Installs the missing programs.
+    /// Installs the missing programs. At a terminal, it asks first.
     ///
     /// # Errors
     /// When they cannot be installed. The error has the command to install them by hand.
@@ -107,6 +109,14 @@ impl Missing {
         let Some(prefix) = self.prefix else {
             bail!(by_hand);
         };
+        if stdin().is_terminal() {
+            eprint!("This will {}. Continue? [y/N] ", self.describe());
+            let mut answer = String::new();
+            stdin().read_line(&mut answer).context("cannot read the answer")?;
+            if !matches!(answer.trim(), "y" | "Y" | "yes") {
+                bail!(by_hand);
+            }
+        }
         let mut words = prefix.iter().copied().chain(["sh", INSTALL]).chain(self.packages());
         let mut command = shell.command(words.next().unwrap_or("sh"));
         command.args(words);
