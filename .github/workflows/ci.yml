@@ -6,6 +6,8 @@ on:
   pull_request:
   # Before a release.
   workflow_dispatch:
+  schedule:
+    - cron: '17 4 * * MON'
 
 permissions:
   contents: read
@@ -20,6 +22,7 @@ env:
 
 jobs:
   ci:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     env:
@@ -40,6 +43,7 @@ jobs:
         run: cargo xtask ci --thorough
 
   macos:
+    if: github.event_name != 'schedule'
     runs-on: macos-15
     timeout-minutes: 60
     steps:
@@ -54,6 +58,7 @@ jobs:
 
   # The test harness needs Unix, so this only checks that the library and the CLI compile.
   windows:
+    if: github.event_name != 'schedule'
     runs-on: windows-2025
     timeout-minutes: 30
     steps:
@@ -61,3 +66,22 @@ jobs:
       - run: rustup toolchain install $env:RUSTUP_TOOLCHAIN --profile minimal
       - uses: Swatinem/rust-cache@v2
       - run: cargo check --locked --package lock-runtime --package lock-cli
+
+  # Users get the newest dependencies, and the Redis connection relies on more than the `redis` crate promises.
+  weekly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-deny,cargo-nextest
+      - run: cargo update
+      - run: cargo xtask ci --only test
+      - run: cargo xtask ci --only 'other suites'
+      - if: ${{ !cancelled() }}
+        run: |
+          cargo deny check
+          cd lock-etcd && cargo update && cargo deny check
