@@ -42,6 +42,8 @@ pub(crate) enum Task {
         #[arg(long)]
         bless: bool,
     },
+    /// Take the guide's picture of the web page from a running example
+    Screenshot,
     /// Run the deterministic simulation: --seeds N, or --seed S --trace for one run
     #[command(disable_help_flag = true)]
     Sim(Forwarded),

@@ -49,6 +49,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Etcd(flags) => etcd::run(&shell, &flags),
         Task::Mysql(flags) => mysql::run(&shell, &flags),
         Task::Ui { bless } => ui::run(&shell, bless),
+        Task::Screenshot => test::screenshot(&shell),
         Task::Sim(flags) => fault_runs::simulation(&shell, &flags.arguments),
         Task::Chaos(flags) => fault_runs::chaos(&shell, &flags.arguments),
         Task::Payments { count } => fault_runs::payments(&shell, count),

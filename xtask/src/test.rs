@@ -62,6 +62,23 @@ pub(crate) fn run(shell: &Shell, packages: &[&str]) -> Result<()> {
     tests.and(shell.run(cargo_test(shell, packages).arg("--doc")))
 }
 
+/// Runs the example in `lock-cli/tests/cli/shop.rs`, and saves its page for the guide.
+///
+/// # Errors
+/// When a program is missing, or the page does not show the example.
+pub(crate) fn screenshot(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[REDIS, BROWSER].concat()).provide(shell)?;
+    let picture = shell.root().join("lock-runtime/src/guide/page.png");
+    shell.run(
+        cargo_test(shell, WORKSPACE)
+            .args(["--test=cli", "shop::"])
+            .env("LOCK_TESTS_SCREENSHOT", &picture),
+    )?;
+    // rustdoc copies no files, so it gets the picture as a data URL.
+    let encoded = shell.read(shell.command("base64").arg("-w0").arg(&picture))?;
+    std::fs::write(picture.with_extension("png.base64"), encoded).context("cannot write the encoded picture")
+}
+
 /// Runs Cargo's own commands as they run on a machine without servers and without `protoc`.
 ///
 /// # Errors

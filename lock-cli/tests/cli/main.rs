@@ -13,5 +13,6 @@ mod page;
 #[cfg(target_os = "linux")]
 mod run;
 mod schedules;
+mod shop;
 mod show;
 mod support;

@@ -16,12 +16,12 @@ use crate::show::{enqueue, fail_once, remind, scheduled_job};
 use crate::support::{DECADES, dead_letter, failing_schedule, lead, program, run, tied_transaction, web_1};
 
 /// A running `distributed-lock serve`.
-struct Served {
-    url: String,
+pub(crate) struct Served {
+    pub(crate) url: String,
     _program: Piped,
 }
 
-fn serve(server: &RedisServer, more: &[&str]) -> Served {
+pub(crate) fn serve(server: &RedisServer, more: &[&str]) -> Served {
     serve_url(&server.url(), more)
 }
 
@@ -40,7 +40,7 @@ async fn text(page: &Client) -> String {
     body.text().await.unwrap()
 }
 
-async fn until_shown(page: &Client, what: &str) {
+pub(crate) async fn until_shown(page: &Client, what: &str) {
     eventually(what, TIMEOUT, async || text(page).await.contains(what)).await;
 }
 
