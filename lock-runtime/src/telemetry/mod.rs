@@ -246,7 +246,7 @@ pub(crate) fn tick_failed(key: &Key, redact: bool, tick_ms: u64, attempt: u32, e
     let error = unless_redacted(error, redact);
     warn!(
         key = %shown(key, redact), tick_ms, attempt, error,
-        "a periodic job failed and has used up its `attempts` or its time; this tick will not run again"
+        "a periodic job failed and has used up its attempts or its time; this tick will not run again"
     );
 }
 

@@ -157,3 +157,18 @@ async fn report_names_function_key_and_message_of_panic() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn report_lists_job_that_dies_because_no_worker_can_run_it() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    let ticket = shop.enqueue_free(1, "job", Action::Succeed).await;
+    for state in [JobState::Unsupported, JobState::Dead] {
+        let report = old_worker(&shop, &locks).run_until_idle().await.unwrap();
+        assert_eq!(
+            (report.failures().len(), get_job(&locks, ticket).await.state()),
+            (1, state)
+        );
+        sleep(DAY).await;
+    }
+}

@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 use tracing::Instrument;
+use uuid::Uuid;
 
-use super::report::Report;
+use super::report::Recorder;
 use super::telemetry;
 use super::turn::{Turn, with_jitter};
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
@@ -39,7 +40,7 @@ pub(super) struct WorkerContext {
     /// The unsupported functions that this worker has already warned about.
     pub(super) reported_functions: Mutex<HashSet<String>>,
     /// `None` unless the caller gets it, because it grows with each failure.
-    pub(super) report: Mutex<Option<Report>>,
+    pub(super) report: Mutex<Option<Recorder>>,
     /// Sent after each poll: false if the poll has found no job, and no earlier one is left.
     pub(super) is_busy: watch::Sender<bool>,
     pub(super) waiting_slots: Arc<WaitingSlots>,
@@ -66,6 +67,12 @@ impl WorkerContext {
         }
     }
 
+    pub(super) fn record_not_run(&self, id: Uuid, key: &str, payload: &str, error: &str) {
+        if let Some(report) = &mut *self.report.lock() {
+            report.record_not_run(id, key, payload, error);
+        }
+    }
+
     fn report_unsupported(&self, function: &str, job: &LeasedJob, reason: &str) {
         if self.reported_functions.lock().insert(function.to_owned()) {
             telemetry::unsupported(&self.manager.0.context, job, reason);
@@ -82,12 +89,14 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
     let payload = Payload::decode(&job.payload);
     let span = telemetry::run_span(manager, payload.as_ref().ok(), job);
     let work = async {
+        let has_slot = turn.has_slot();
         let result = match payload {
             Ok(payload) => run_function(&context, &turn, payload).await,
             Err(Undecodable::Newer(reason)) => JobResult::unsupported(FailureReason::Unreadable, &reason),
             Err(Undecodable::Broken(reason)) => JobResult::dead(FailureReason::Unreadable, &reason),
         };
-        if let Some(report) = &mut *context.report.lock() {
+        // A suspect job without a slot only waits for its turn.
+        if has_slot && let Some(report) = &mut *context.report.lock() {
             report.record(job, &result);
         }
         match turn.settle(result.clone()).await {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::execute::{SUSPECT_ERROR, WorkerContext};
-use super::report::Failure;
 use crate::backend::BackendResult;
 use crate::backend::jobs::{JobRecord, JobState, WORKER_STOPPED};
 use crate::jobs::client::JobClient;
@@ -22,20 +21,16 @@ pub(super) async fn until_idle(context: Arc<WorkerContext>, client: JobClient) {
     loop {
         // This cannot fail, because `context` has the sender.
         drop(is_busy.wait_for(|is_busy| !is_busy).await);
-        match left_when_idle(&context, &client).await {
-            Ok(Some(left)) => {
-                context.report.lock().get_or_insert_default().failures.extend(left);
-                return;
-            }
-            Ok(None) => {}
+        match is_idle(&context, &client).await {
+            Ok(true) => return,
+            Ok(false) => {}
             Err(failure) => client.record_failure(&failure),
         }
         drop(timeout(INTERVAL, is_busy.changed()).await);
     }
 }
 
-/// Returns the jobs that this worker cannot run, or `None` if it is not idle.
-async fn left_when_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<Option<Vec<Failure>>> {
+async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<bool> {
     // `Due` comes last, because a job in any other state blocks the due jobs of its key.
     let states = [
         JobState::Retrying,
@@ -43,7 +38,7 @@ async fn left_when_idle(context: &WorkerContext, client: &JobClient) -> BackendR
         JobState::Running,
         JobState::Due,
     ];
-    let (mut blocked_keys, mut out_of_reach, mut left) = (HashSet::new(), 0, Vec::new());
+    let (mut blocked_keys, mut out_of_reach) = (HashSet::new(), 0);
     for state in states {
         let first = out_of_reach;
         loop {
@@ -55,13 +50,13 @@ async fn left_when_idle(context: &WorkerContext, client: &JobClient) -> BackendR
             }
             for job in page {
                 let is_retry = state == JobState::Retrying && has_failed(&job);
-                let error = match context.check(&job.payload) {
-                    Ok(()) if !is_retry && !blocked_keys.contains(&job.group) => return Ok(None),
-                    // The job has an error but no attempt, so it could not start.
-                    Ok(()) => job.error.filter(|_| is_retry && job.attempts_made == 0),
-                    Err(reason) => matches!(state, JobState::Unsupported | JobState::Due).then_some(reason),
-                };
-                left.extend(error.map(|error| Failure::new(job.id, &job.group, &job.payload, error)));
+                match context.check(&job.payload) {
+                    Ok(()) if !is_retry && !blocked_keys.contains(&job.group) => return Ok(false),
+                    Err(reason) if matches!(state, JobState::Unsupported | JobState::Due) => {
+                        context.record_not_run(job.id, &job.group, &job.payload, &reason);
+                    }
+                    Ok(()) | Err(_) => {}
+                }
                 if state != JobState::Due {
                     blocked_keys.insert(job.group);
                 }
@@ -71,7 +66,7 @@ async fn left_when_idle(context: &WorkerContext, client: &JobClient) -> BackendR
     }
     // The lists miss a job that changes its state between two of them. The counts do not.
     let counts = client.request(|store, timeout| store.count(timeout)).await?.counts;
-    Ok((counts.retrying + counts.unsupported + counts.running + counts.due <= out_of_reach).then_some(left))
+    Ok(counts.retrying + counts.unsupported + counts.running + counts.due <= out_of_reach)
 }
 
 /// Returns false if a retrying job only takes turns, or has only lost its worker.

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 use self::execute::WorkerContext;
 use self::poll::Settings;
-use self::report::Report;
+use self::report::{Recorder, Report};
 use crate::error::LockError;
 use crate::jobs::client::JobClient;
 use crate::jobs::declare::arguments::Unreadable;
@@ -269,12 +269,12 @@ impl Worker {
     /// It also returns when the manager is shut down. Errors, panics and cancel safety are those of
     /// [`run_until`](Self::run_until).
     pub async fn run_until_idle(self) -> Result<Report, LockError> {
-        self.run(Some(Report::default()), idle::until_idle).await
+        self.run(Some(Recorder::default()), idle::until_idle).await
     }
 
     async fn run<F: Future>(
         self,
-        report: Option<Report>,
+        report: Option<Recorder>,
         stop: impl FnOnce(Arc<WorkerContext>, JobClient) -> F,
     ) -> Result<Report, LockError> {
         // The future is often spawned and never awaited. No error of a worker has a key to redact.
@@ -299,7 +299,7 @@ impl Worker {
             () = poll::run_until(self.settings, Arc::clone(&context), client.clone(), stop) => {}
             () = counts => {}
         }
-        Ok(context.report.lock().take().unwrap_or_default())
+        Ok(context.report.lock().take().unwrap_or_default().finish())
     }
 
     fn prepare(&self) -> Result<(Functions, JobClient), LockError> {

@@ -1,5 +1,6 @@
 //! [`Report`]: what `run_until_idle` has done.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use uuid::Uuid;
@@ -15,7 +16,7 @@ use crate::key::Key;
 #[must_use = "a job may have failed or panicked; write `assert_eq!(report.failures(), [])`"]
 pub struct Report {
     done: usize,
-    pub(super) failures: Vec<Failure>,
+    failures: Vec<Failure>,
 }
 
 impl Report {
@@ -31,18 +32,42 @@ impl Report {
     pub fn failures(&self) -> &[Failure] {
         &self.failures
     }
+}
 
+/// A [`Report`] while its worker runs.
+#[derive(Default)]
+pub(super) struct Recorder {
+    report: Report,
+    /// The jobs that the worker could not run so far.
+    not_run: BTreeMap<Uuid, Failure>,
+}
+
+impl Recorder {
     pub(super) fn record(&mut self, job: &LeasedJob, result: &JobResult) {
+        self.not_run.remove(&job.id);
         match result {
-            JobResult::Done => self.done += 1,
+            JobResult::Done => self.report.done += 1,
             JobResult::Retry { error, .. } | JobResult::Dead { error, .. } => {
-                self.failures
-                    .push(Failure::new(job.id, &job.group, &job.payload, error.clone()));
+                self.report
+                    .failures
+                    .push(Failure::new(job.id, &job.group, &job.payload, error));
             }
-            // The job may still run. If not, the worker lists it when it is idle.
-            JobResult::Postponed { .. } | JobResult::Unsupported { .. } | JobResult::HandedBack | JobResult::NoSlot => {
+            JobResult::Postponed { error: Some(error), .. } | JobResult::Unsupported { error, .. } => {
+                self.record_not_run(job.id, &job.group, &job.payload, error);
             }
+            JobResult::Postponed { error: None, .. } | JobResult::HandedBack | JobResult::NoSlot => {}
         }
+    }
+
+    pub(super) fn record_not_run(&mut self, id: Uuid, key: &str, payload: &str, error: &str) {
+        self.not_run
+            .entry(id)
+            .or_insert_with(|| Failure::new(id, key, payload, error));
+    }
+
+    pub(super) fn finish(mut self) -> Report {
+        self.report.failures.extend(self.not_run.into_values());
+        self.report
     }
 }
 
@@ -56,13 +81,13 @@ pub struct Failure {
 }
 
 impl Failure {
-    pub(super) fn new(id: Uuid, key: &str, payload: &str, error: String) -> Self {
+    fn new(id: Uuid, key: &str, payload: &str, error: &str) -> Self {
         Self {
             function: Payload::decode(payload)
                 .map(|payload| payload.function)
                 .unwrap_or_default(),
             key: key.into(),
-            error,
+            error: error.to_owned(),
             ticket: Ticket(id),
         }
     }
