@@ -1,17 +1,20 @@
 //! Finds the lock that an operator means by a key whose values a template has percent-encoded.
 
-use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
 use lock_runtime::Key;
 
 use crate::server::Candidate;
 
-/// All forms of a key with seven special characters. A store accepts this many requests at once.
-const MAX_FORMS: usize = 128;
+/// All forms of a key with ten special characters.
+const MAX_FORMS: usize = 1_024;
+/// A store is built for this many requests at once.
+const CONCURRENCY: usize = 128;
 
 /// Names an encoded form that is held. This is only advice, so errors are left out.
 pub(crate) async fn hint(candidates: &[Candidate]) -> Option<String> {
     for Candidate { locks, key, .. } in candidates {
-        let holders = join_all(forms(key.as_str()).into_iter().map(|form| locks.inspect(form))).await;
+        let holders = stream::iter(forms(key.as_str())).map(|form| locks.inspect(form));
+        let holders: Vec<_> = holders.buffered(CONCURRENCY).collect().await;
         if let Some(holder) = holders.into_iter().flatten().flatten().next() {
             let form = holder.key().as_str();
             return Some(format!(
