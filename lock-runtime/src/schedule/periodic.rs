@@ -119,8 +119,8 @@ impl LockRequest {
     /// - Runs overlap only after a lost lease, and no tick runs after a later one has succeeded. As
     ///   with [`run`](Self::run), `job` runs under the lock and is dropped if the lease is lost.
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries until the next tick
-    ///   is due, or up to [`attempts_per_tick`](Self::attempts_per_tick). The backoff starts at 1
-    ///   s, and doubles up to an hour. The lock is free in between. Failures are logged as
+    ///   is due, or up to [`attempts_per_tick`](Self::attempts_per_tick). The backoff starts at
+    ///   1 s, and doubles up to an hour. The lock is free in between. Failures are logged as
     ///   warnings, and `distributed-lock schedules` shows the last one, with its causes.
     /// - If a replica crashes after a run but before it has recorded the success, the run is
     ///   repeated.

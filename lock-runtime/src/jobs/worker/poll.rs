@@ -20,9 +20,7 @@ use super::job_lease::{JobLease, JobLeases};
 use super::slots::{Reserved, Slots};
 use super::telemetry;
 use super::turn::Turn;
-use crate::backend::jobs::{
-    LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, UnsupportedJob, WORKER_STOPPED,
-};
+use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, UnsupportedJob};
 use crate::backend::{BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
@@ -336,13 +334,9 @@ impl<'a> Poller<'a> {
         }
         for job in &reply.dead {
             telemetry::dead_lettered(&self.leases.client.context, job);
-            let error = self.context.check(&job.payload).err();
-            self.context.record_not_run(
-                job.id,
-                &job.group,
-                &job.payload,
-                error.as_deref().unwrap_or(WORKER_STOPPED),
-            );
+            // Do not look at its arguments, which may be what has crashed its workers.
+            let error = "the job became a dead letter, because its workers stopped or none could run it";
+            self.context.record_not_run(job.id, &job.group, &job.payload, error);
         }
         if let Some(dead_letters) = reply.lost_to_eviction {
             telemetry::evicted(dead_letters);
