@@ -92,7 +92,9 @@ impl Polls {
                 if has_moved {
                     self.backoff = JitteredBackoff::new(self.limits.0, self.limits.1);
                 }
-                self.backoff.next().saturating_mul(turns + 1).min(self.limits.1)
+                let delay = self.backoff.next().saturating_mul(turns + 1);
+                // Polls without a pause would slow a slow server down further.
+                delay.max(timing.latency() / 2).min(self.limits.1)
             }
         };
         if coverage.is_some() {
