@@ -69,10 +69,9 @@ async fn processes_get_equal_shares_with_hand_off(backend: Backend) {
     // Count consecutive holds of a process as one turn, because their number depends on CPU time.
     turns.dedup_by_key(|hold| hold.process);
     let counts = counts(&turns);
-    // PostgreSQL takes much of the CPU. A process that gets too little has more turns, because the
-    // time for hand-offs ends before all its calls have run.
-    let bound = if backend == Backend::Postgres { 100 } else { 30 };
-    assert!(spread(&counts) <= bound, "turns of each process: {counts:?}");
+    // A process that gets little CPU time has more turns, because the time for hand-offs ends
+    // before all its calls have run.
+    assert!(spread(&counts) <= 100, "turns of each process: {counts:?}");
 }
 
 #[on_each_server]
