@@ -21,7 +21,8 @@ fuzz_target!(|data: &[u8]| {
         return;
     };
     let Ok(text) = std::str::from_utf8(text) else { return };
-    if text.to_lowercase().contains(SECRET) {
+    // The input must not spell the password itself, also not once the URL parser has stripped it.
+    if text.replace(['\t', '\r', '\n'], "").to_lowercase().contains(SECRET) {
         return;
     }
     // The URL parser strips these characters anywhere, so the password's position would be
