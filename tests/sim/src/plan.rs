@@ -204,7 +204,10 @@ impl Plan {
     pub fn partial(seed: u64, servers: usize) -> Self {
         let (mut plan, mut rng) = (Self::new(seed, servers), Rng::with_seed(seed));
         (plan.beyond, plan.rates, plan.chaos) = (false, vec![0; servers], millis(5_000));
-        plan.ttls = vec![millis(1_000), millis(2_000)];
+        // The distances were chosen to fit the ttls, so these must not get shorter.
+        if plan.longest() < millis(2_000) {
+            plan.ttls = vec![millis(1_000), millis(2_000)];
+        }
         plan.spared = usize::from(servers == 1)..plan.machines;
         let link_fault = |rng: &mut Rng, machine, server| {
             let kinds = [Kind::Hold, Kind::Cut, Kind::CutTo, Kind::CutFrom];
