@@ -2,7 +2,7 @@
 
 use accounts::{Error, book};
 use lock_runtime::distributed_lock;
-use lock_runtime::postgres::{Tie, TiedTransaction};
+use lock_runtime::postgres::TiedTransaction;
 
 use crate::support::Bank;
 
@@ -14,8 +14,8 @@ async fn pay_after_takeover(bank: &Bank, lost: &str, by_hand: bool) -> Result<()
     takeover.bind(lost).execute(&bank.pool).await?;
     if by_hand {
         let mut tx = bank.pool.begin().await?;
-        sqlx::query(Tie::SQL)
-            .bind(Tie::current()?.value())
+        sqlx::query(lock_runtime::postgres::Tie::SQL)
+            .bind(lock_runtime::postgres::Tie::current()?.value())
             .execute(&mut *tx)
             .await?;
         book(&mut tx, 1, 500).await?;
