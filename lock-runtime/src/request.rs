@@ -184,10 +184,10 @@ impl LockRequest {
     /// Sets the range of the random delay between the attempts of a waiting request. Default: 20 ms
     /// to 500 ms.
     ///
-    /// A waiter that will be notified of the release uses the longest delay. In a server's wait
-    /// queue, that is at most 500 ms. [`lead`](Self::lead) and [`campaign`](Self::campaign) have no
-    /// such limit, and by default then poll about every 5 s. Every waiter also polls when the
-    /// holder's ttl ends.
+    /// A waiter that is far back in a server's wait queue, or that PostgreSQL will notify, uses the
+    /// longest delay, but at most 500 ms. [`lead`](Self::lead) and [`campaign`](Self::campaign)
+    /// have no such limit: by default they poll about every 5 s while they get notifications. Every
+    /// waiter also polls when the holder's ttl ends.
     ///
     /// ```
     /// use std::time::Duration;

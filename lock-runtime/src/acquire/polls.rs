@@ -54,6 +54,12 @@ impl Polls {
         (now.since(self.last_holder.1) / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)
     }
 
+    /// Returns the next interval of a waiter that has `turns` holds before its own.
+    fn in_queue(&mut self, turns: u32, shortest: Duration) -> Duration {
+        let delay = self.backoff.next().saturating_mul(turns.saturating_add(1));
+        delay.max(shortest).min(self.limits.1)
+    }
+
     /// Returns how much longer than [`MAX_POLL_INTERVAL`] a patient waiter may sleep after a poll.
     pub(super) fn sleep(&self, now: BootInstant, coverage: Coverage) -> Duration {
         let longest = match coverage {
@@ -79,22 +85,23 @@ impl Polls {
             self.slows_down &= self.last_holder.0.is_empty() || !matches!(coverage, Some(Coverage::OwnProcess));
             self.last_holder = (token_of(&holder.value).to_owned(), timing.replied);
         }
+        let polls_rarely = self.when_told > self.limits.1;
         let mut delay = match coverage {
             Some(Coverage::All) => self.when_told,
-            Some(Coverage::ThisLibrary) if since_of(&holder.value).is_some() => self.when_told,
+            Some(Coverage::ThisLibrary) if polls_rarely && since_of(&holder.value).is_some() => self.when_told,
             _ if self.slows_down => self.when_not_told(timing.sent),
             None => self.backoff.next(),
-            // A poll in flight delays the reaction to a notification, so poll less often.
-            Some(Coverage::ThisLibrary) => self.backoff.next().max(self.limits.1.min(timing.latency() * 4)),
+            // Pub/sub can fail in silence, so a call still polls. It pauses longer, because a poll
+            // in flight delays the reaction to a notification.
+            Some(Coverage::ThisLibrary) => self.in_queue(turns, timing.latency() * 4),
             // The lock is kept for this waiter until it polls, so poll fast near the front of a
             // queue that moves.
             Some(Coverage::OwnProcess) => {
                 if has_moved {
                     self.backoff = JitteredBackoff::new(self.limits.0, self.limits.1);
                 }
-                let delay = self.backoff.next().saturating_mul(turns + 1);
                 // Polls without a pause would slow a slow server down further.
-                delay.max(timing.latency() / 2).min(self.limits.1)
+                self.in_queue(turns, timing.latency() / 2)
             }
         };
         if coverage.is_some() {

@@ -323,6 +323,21 @@ fn waiter_without_notifications_polls_fast_while_holder_changes() {
     assert_eq!(["second", "third"].map(delay), [ms(10); 2]);
 }
 
+#[test]
+fn subscribed_call_polls_fast_only_near_front_of_queue() {
+    let options = waiting(LONG).backoff(ms(10), ms(400));
+    let options = crate::options::ResolvedOptions::new(&options, LONG, None, &Key::from("k")).unwrap();
+    let now = crate::background::clock::Clock::Real.now();
+    let timing = crate::acquire::grant::Timing {
+        sent: now,
+        replied: now,
+    };
+    let holder = StoredLock::new(claim("token").value.text(), None);
+    assert!(crate::holder::since_of(&holder.value).is_some());
+    let delay = |turns| Polls::new(&options).delay(&holder, turns, timing, Some(Coverage::ThisLibrary), Duration::ZERO);
+    assert_eq!([0, 3, 99].map(delay), [ms(10), ms(40), ms(400)]);
+}
+
 /// The release of the waiter's claim starts after the removal, and must be the last word on it.
 #[tokio::test(start_paused = true)]
 async fn removed_waiter_is_no_longer_successor_of_release() {

@@ -9,7 +9,6 @@ use tokio::time::{sleep, timeout};
 use super::Context;
 use super::holding::Held;
 use crate::observer::Mode;
-use crate::plan::Kind;
 
 const BODY: Duration = Duration::from_millis(40);
 /// The time between two calls of a process.
@@ -19,8 +18,6 @@ const PATIENCE: Duration = Duration::from_millis(750);
 /// The leases and positions of dead processes end within this time after the last fault.
 const RECOVERY: Duration = Duration::from_secs(2);
 const WINDOW: Duration = Duration::from_secs(2);
-/// What a lost notification may cost.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs `work`, which must end with a working manager. If the plan has an overload, that lasts until
 /// its progress has been checked after the faults.
@@ -81,15 +78,7 @@ async fn check_progress(context: &Context) {
     let served = context.observer().tally.served - before;
     // For patient callers, the lock is idle for at most one round trip after each body.
     let patient = WINDOW.as_millis() / (BODY + context.plan.latency * 2).as_millis();
-    // Simulated TCP does not retransmit, so a subscription that has lost a segment stays silent.
-    let loses_notifications = (context.plan.faults.iter())
-        .any(|fault| matches!(fault.kind, Kind::Cut(..) | Kind::CutFrom(..) | Kind::Isolate(_)));
-    let expected = if loses_notifications {
-        WINDOW.as_millis() / POLL_INTERVAL.as_millis()
-    } else {
-        patient.div_ceil(3)
-    };
-    if u128::from(served) < expected {
+    if u128::from(served) * 3 < patient {
         context.violation(&format!(
             "an overloaded lock has completed {served} bodies in {WINDOW:?}"
         ));

@@ -4,7 +4,8 @@
 -- and for a call with `once` its cached result. Returns one of:
 -- - {'granted', first fencing token, free permits}
 -- - {'cached', result}, without the result if it is longer than `max_result_len`
--- - {'refused', arrival time}, then index, remaining ms and value for each lock that refuses
+-- - {'refused', arrival time, turns ahead}, then index, remaining ms and value for each lock that
+--   refuses
 -- - the same with 'unqueued', if the claim could not get its position
 local claim = claim_of(ARGV[1])
 local ttl_ms, fences, waited_us, max_result_len = unpack(ARGV, 2, 5)
@@ -50,7 +51,7 @@ local function blocker(lock)
   return oldest_holder(lock.value, lock.holders, lock.mode and now(), 8), left
 end
 
-local refusal = {'refused', waiter and claim.since or 0}
+local refusal = {'refused', waiter and claim.since or 0, 0}
 for index, lock in ipairs(locks) do
   lock.refuses = not is_holder(lock, claim) and not fits(lock, claim)
   if lock.refuses then
@@ -61,11 +62,16 @@ for index, lock in ipairs(locks) do
   end
 end
 
-if refusal[3] or only_looks then
+if refusal[4] or only_looks then
   for index, lock in ipairs(locks) do
     local has_left = false
     if waiter and (only_key or index) == index and (lock.refuses or entry_of(lock, claim)) then
-      refusal[1] = join(lock, claim, waiter) and refusal[1] or 'unqueued'
+      local ahead = join(lock, claim, waiter)
+      if ahead then
+        refusal[3] = math.max(refusal[3], math.floor(ahead / capacity(claim.mode)))
+      else
+        refusal[1] = 'unqueued'
+      end
       mark(lock.name, lock.value)
     else
       has_left = leave(lock, claim)

@@ -33,6 +33,23 @@ async fn expired_queue_position_is_skipped() {
 }
 
 #[tokio::test]
+async fn refusal_counts_waiters_ahead() {
+    let server = Server::start();
+    let holder = Process::new(&server).await;
+    holder.acquire().await;
+    let turns = async |process: &Process| match process.acquire().await {
+        Acquired::Refused(refusal) => refusal.turns,
+        other => panic!("{other:?}"),
+    };
+    let (first, second) = (Process::new(&server).await, Process::new(&server).await);
+    for request in ["joining", "polling"] {
+        assert_eq!([turns(&first).await, turns(&second).await], [0, 1], "{request}");
+    }
+    holder.release().await;
+    assert_eq!(turns(&second).await, 0);
+}
+
+#[tokio::test]
 async fn repeated_release_wakes_next_waiter() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);

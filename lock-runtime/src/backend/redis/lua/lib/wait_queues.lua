@@ -56,16 +56,15 @@ local function read_lock(name, queue, holders, stream, poller)
     end
     lock.count = redis.call('ZCARD', holders)
   end
-  local rank
   if poller and lock.value and not lock.mode and token_of(held) ~= poller then
     for index, member in ipairs(redis.pcall('ZRANGE', queue, '0', '-1')) do
       if string.sub(member, 1, #poller) == poller then
-        rank, lock.last_end = index - 1, now() + redis.call('PTTL', queue)
+        lock.rank, lock.last_end = index - 1, now() + redis.call('PTTL', queue)
         break
       end
     end
   end
-  local members = redis.pcall('ZRANGE', queue, rank or '0', rank or '-1', 'WITHSCORES')
+  local members = redis.pcall('ZRANGE', queue, lock.rank or '0', lock.rank or '-1', 'WITHSCORES')
   lock.entries, lock.has_queue = {}, not has_failed(members)
   for i = 1, #members, 2 do
     local value, valid_until, grant_ms, fences, request_number, channel =
@@ -139,7 +138,7 @@ local function leave(lock, claim)
 end
 
 -- Adds or replaces the claim's entry. `waiter` is {ttl of the entry, ttl of a grant, fencing
--- tokens, calls, request number, channel}. Returns true on success.
+-- tokens, calls, request number, channel}. Returns the number of entries ahead, or nil on failure.
 local function join(lock, claim, waiter)
   -- Do not join without permission for ZREM. The entry could never be removed, and would be granted
   -- the lock again and again.
@@ -163,7 +162,7 @@ local function join(lock, claim, waiter)
     return
   end
   table.insert(lock.entries, index, entry)
-  return true
+  return lock.rank or index - 1
 end
 
 local function notify(entry, fence)
