@@ -68,10 +68,18 @@ async fn processes_get_equal_shares_with_hand_off(backend: Backend) {
     let mut turns = contended_holds(backend, true).await;
     // Count consecutive holds of a process as one turn, because their number depends on CPU time.
     turns.dedup_by_key(|hold| hold.process);
+    // With little CPU time, a turn ends before all calls of its process have run. The others keep
+    // their positions, so their turn only completes that one.
+    let mut last_began = [0; PROCESSES];
+    turns.retain(|turn| {
+        let is_new = turn.requested > last_began[turn.process];
+        if is_new {
+            last_began[turn.process] = turn.began;
+        }
+        is_new
+    });
     let counts = counts(&turns);
-    // A process that gets little CPU time has more turns, because the time for hand-offs ends
-    // before all its calls have run.
-    assert!(spread(&counts) <= 100, "turns of each process: {counts:?}");
+    assert!(spread(&counts) <= 30, "turns of each process: {counts:?}");
 }
 
 #[on_each_server]
