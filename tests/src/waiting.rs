@@ -16,8 +16,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until `condition` is true; panics with `what` when it is not within `deadline`.
 ///
-/// The deadline uses the real clock, and stalls of the machine extend it. The condition is checked
-/// once more after the deadline, in case the machine was paused.
+/// A [`Stopwatch`] measures the time. The condition is checked once more after the deadline, in
+/// case the machine was paused.
 pub async fn eventually(what: &str, deadline: Duration, mut condition: impl AsyncFnMut() -> bool) {
     let stopwatch = Stopwatch::start();
     loop {
@@ -44,9 +44,12 @@ pub fn eventually_blocking(what: &str, deadline: Duration, mut condition: impl F
 }
 
 /// Measures time, excluding the stalls of a busy machine. Use it to check the library's time limits.
+///
+/// If the test has paused tokio's clock, the time that this clock skips counts too.
 #[derive(Debug)]
 pub struct Stopwatch {
     start: Instant,
+    tokio_start: tokio::time::Instant,
     stalled_before: Duration,
     /// The directory in `/proc` of the thread that started the stopwatch. Only Linux has it.
     thread: Option<PathBuf>,
@@ -62,17 +65,23 @@ impl Stopwatch {
             cpu_wait_before: thread.as_deref().and_then(total_cpu_wait).unwrap_or_default(),
             thread,
             start: Instant::now(),
+            tokio_start: tokio::time::Instant::now(),
         }
     }
 
     /// The time since the start, minus [`Stopwatch::stalled`]. Use it only to check upper bounds.
     pub fn elapsed(&self) -> Duration {
-        self.start.elapsed().saturating_sub(self.stalled())
+        // In this order, tokio's clock is ahead only if it has skipped time.
+        let (tokio, real) = (self.tokio_start.elapsed(), self.start.elapsed());
+        if tokio > real {
+            return tokio;
+        }
+        real.saturating_sub(self.stalled())
     }
 
     /// The interval grows with the time waited, because each check may send a request.
     fn poll_interval(&self) -> Duration {
-        (self.start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
+        (self.tokio_start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
     }
 
     /// Estimates how long the machine has stalled, or the starting thread has waited for a CPU.

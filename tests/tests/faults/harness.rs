@@ -182,3 +182,17 @@ fn proxy_delivers_earlier_replies_before_dropping_one() {
     server.write_all(b"second").unwrap();
     assert_eq!(std::io::read_to_string(client).unwrap(), "first");
 }
+
+#[tokio::test(start_paused = true)]
+async fn deadlines_count_time_that_paused_clock_skips() {
+    let limit = std::time::Duration::from_secs(5);
+    let late = tokio::time::Instant::now() + limit * 2;
+    let is_late = async move || tokio::time::Instant::now() >= late;
+    let waits = [
+        tokio::spawn(lock_tests::eventually("on purpose", limit, is_late)),
+        tokio::spawn(lock_tests::within(limit, "on purpose", tokio::time::sleep_until(late))),
+    ];
+    for wait in waits {
+        assert!(wait.await.unwrap_err().is_panic());
+    }
+}
