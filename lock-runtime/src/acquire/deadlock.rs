@@ -77,7 +77,11 @@ impl DeadlockDetector {
             let wait = Arc::new(Wait::new(held, wanted.clone()));
             let mut rivals = wait.rivals.subscribe();
             if self.add(Arc::clone(&wait)) {
-                let exchange = Arc::clone(self).exchange_records(records, Arc::clone(&leases.background));
+                let exchange = Arc::clone(self).exchange_records(
+                    Arc::clone(&leases.context),
+                    records,
+                    Arc::clone(&leases.background),
+                );
                 leases.background.spawn(exchange);
             }
             // The call answers here, and not in the task, to prove that it still holds and waits.
@@ -99,13 +103,20 @@ impl DeadlockDetector {
     }
 
     /// A request that fails is repeated in the next round. The waiting calls report an outage.
-    async fn exchange_records(self: Arc<Self>, records: Arc<dyn ScheduleBackend>, background: Arc<BackgroundRuntime>) {
+    async fn exchange_records(
+        self: Arc<Self>,
+        context: Arc<ManagerContext>,
+        records: Arc<dyn ScheduleBackend>,
+        background: Arc<BackgroundRuntime>,
+    ) {
         while let Some(waits) = self.waits().filter(|_| !background.is_stopped()) {
             write_changes(&waits).await;
             background.sleep(PAUSE).await;
 
             let names: BTreeSet<_> = waits.iter().flat_map(|wait| wait.wanted.all()).map(Key::name).collect();
-            let subscriptions: Option<Vec<_>> = names.iter().map(|name| records.changes(name)).collect();
+            // A server does not announce these records, so it is polled.
+            let subscribe = |name: &&str| context.capabilities.is_in_process.then(|| records.changes(name))?;
+            let subscriptions: Option<Vec<_>> = names.iter().map(subscribe).collect();
             let reads = names
                 .iter()
                 .map(|name| records.read_one(name, RecordKind::Waits, REPLY_TIMEOUT));

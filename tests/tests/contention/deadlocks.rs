@@ -53,6 +53,29 @@ async fn one_of_two_deadlocked_calls_fails() {
 }
 
 #[tokio::test]
+async fn deadlock_ends_on_servers_however_late_it_closes() {
+    let closes_after = async |fixture: &Fixture, delay: u64| {
+        let builder = || fixture.builder().namespace(format!("{delay}:")).default_wait(LONG);
+        let (one, two) = (builder().connect().await.unwrap(), builder().connect().await.unwrap());
+        let barrier = Barrier::new(2);
+        let work = async |delay| {
+            barrier.wait().await;
+            sleep(ms(delay)).await;
+        };
+        let calls = [outer(&one, FORWARD, work(0)), outer(&two, BACKWARD, work(delay))];
+        assert_one_deadlock(within(TIMEOUT, fixture.name(), join_all(calls)).await);
+    };
+    let fixtures = [
+        Fixture::redis().await,
+        Fixture::postgres().await,
+        Fixture::pgbouncer().await,
+    ];
+    // After the longer delay, the record of the first wait has expired.
+    let cases = |fixture| [1_000, 12_000].map(|delay| closes_after(fixture, delay));
+    join_all(fixtures.iter().flat_map(cases)).await;
+}
+
+#[tokio::test]
 async fn deadlock_ends_on_distant_cluster() {
     deadlock(Fixture::remote(Topology::Cluster, ms(80)).await).await;
 }
