@@ -31,20 +31,23 @@ impl Acquirer {
             return None;
         }
         let until_waited = move |time| self.background().sleep(started.plus(time).since(self.clock().now()));
+        let (context, function) = (self.context(), options.site.function);
+        let admits = move |warning| context.warnings.admit_for(warning, function, self.clock().now());
         let warn = async move {
             until_waited(LONG_WAIT).await;
-            let (context, function) = (self.context(), options.site.function);
-            if context
-                .warnings
-                .admit_for(FunctionWarning::LongWait, function, self.clock().now())
-            {
+            if admits(FunctionWarning::LongWait) {
                 stuck::long_wait(keys.first(), context.redact_keys, function);
             }
             pending().await
         };
         let detect = async move {
             until_waited(DEADLOCK_DELAY).await;
-            self.deadlocks.detect(&self.active_leases, keys).await
+            let cycle = self.deadlocks.detect(&self.active_leases, keys).await;
+            // The error may become a response, which nobody logs.
+            if admits(FunctionWarning::Deadlock) {
+                stuck::deadlock(&cycle.wanted, &cycle.held, context.redact_keys, function);
+            }
+            cycle
         };
         Some(Box::pin(async move {
             tokio::select! {

@@ -45,6 +45,7 @@ pub(crate) enum Warning {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum FunctionWarning {
     Cancelled,
+    Deadlock,
     LongWait,
     LongBody,
     NestedCompensation,

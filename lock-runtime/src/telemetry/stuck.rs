@@ -31,6 +31,13 @@ pub(crate) fn long_wait(key: &Key, redact: bool, function: &str) {
     );
 }
 
+pub(crate) fn deadlock(key: &Key, held: &Key, redact: bool, function: &str) {
+    warn!(
+        key = %shown(key, redact), held = %shown(held, redact), function,
+        "a call has stopped waiting to end a deadlock; lock these two keys in the same order everywhere"
+    );
+}
+
 #[cfg(feature = "queue")]
 pub(crate) fn all_slots_wait(key: &Key, redact: bool, function: &str) {
     warn_with_target!(

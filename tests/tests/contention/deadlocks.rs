@@ -7,6 +7,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::common::{Count, LONG, ms};
 use lock_tests::nested::ordered_call;
 use lock_tests::process::{self, Piped};
+use lock_tests::traces::Traces;
 use lock_tests::{Fixture, TIMEOUT, Topology, each_backend, spawn, within};
 use tokio::sync::Barrier;
 use tokio::time::{Instant, sleep, timeout};
@@ -111,6 +112,8 @@ async fn later_calls_do_not_inherit_deadlock() {
 #[tokio::test(start_paused = true)]
 async fn callers_in_random_order_never_reach_their_wait() {
     let (fixture, deadlocks) = (Fixture::memory().await, Count::default());
+    let traces = Traces::default();
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
     let caller = async |_| {
         let locks = patient_manager(&fixture).await;
         for _ in 0..250 {
@@ -122,7 +125,9 @@ async fn callers_in_random_order_never_reach_their_wait() {
         }
     };
     join_all((0..4).map(caller)).await;
-    assert!(deadlocks.get() > 0);
+    let warnings = traces.warnings("deadlock");
+    assert!((1..deadlocks.get() as usize).contains(&warnings.len()));
+    assert!(FORWARD.iter().all(|key| warnings[0].fields.say(key)));
 }
 
 #[tokio::test(start_paused = true)]
