@@ -242,7 +242,9 @@ impl<'a> AcquireCall<'a> {
     /// Sleeps until `due`, until the call's state changes, or until a notification arrives.
     async fn sleep_until(&mut self, due: BootInstant) -> Result<Option<Notification>, Cycle> {
         if self.long_wait.is_none() {
-            self.long_wait = self.acquirer.watch_wait(self.keys, self.options, self.limits.started);
+            self.long_wait = self
+                .acquirer
+                .watch_wait(self.keys, self.options, self.limits.started, self.id);
         }
         let notified = async {
             match &mut self.position {
@@ -623,11 +625,8 @@ impl<'a> AcquireCall<'a> {
         self.acquirer.queues.with(change).ok_or_else(|| self.shut_down())
     }
 
-    /// Returns the index of the key in whose queue the call waits.
     fn queue_key(&self) -> Option<usize> {
-        let name_of_queue = |queues: &mut Queues| queues.waiters.get(&self.id)?.queue_name().cloned();
-        let name = self.acquirer.queues.with(name_of_queue)?;
-        self.keys.all().iter().position(|key| key.name() == &*name.lock)
+        self.acquirer.queue_key(self.id, self.keys)
     }
 
     fn now(&self) -> BootInstant {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::acquirer::Acquirer;
 use super::deadlock::Cycle;
+use super::wait_queues::CallId;
 use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
@@ -24,6 +25,7 @@ impl Acquirer {
         keys: &'a Keys,
         options: &'a ResolvedOptions,
         started: BootInstant,
+        call: CallId,
     ) -> Option<BoxFuture<'a, Cycle>> {
         // Standbys and jobs are meant to wait.
         let may_warn = options.wait.holder? > LONG_WAIT && options.lease.stopped_by == StoppedBy::Caller;
@@ -36,7 +38,8 @@ impl Acquirer {
         let warn = async move {
             until_waited(LONG_WAIT).await;
             if admits(FunctionWarning::LongWait) {
-                stuck::long_wait(keys.first(), context.redact_keys, function);
+                let index = self.queue_key(call, keys).unwrap_or_default();
+                stuck::long_wait(&keys.all()[index], context.redact_keys, function);
             }
             pending().await
         };

@@ -47,6 +47,17 @@ async fn long_waits_and_long_body_warn_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn long_wait_for_several_keys_names_held_one() {
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let _guard = locks.lock("stock").acquire().await.unwrap();
+    let request = locks.lock_all(["order", "stock"]).name("ship").wait(MINUTE * 2);
+    request.acquire().await.unwrap_err();
+    assert_warnings(&traces, "lock_runtime::long_wait", 1, "ship");
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_standby_guard_and_limited_body_do_not_warn() {
     #[distributed_lock(key = "import", max_hold = "1h", manager = locks)]
     #[distributed_lock(key = "disk", manager = locks)]
