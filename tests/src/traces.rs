@@ -27,6 +27,7 @@ impl Default for Traces {
 
 #[derive(Debug, Default)]
 struct Kept {
+    filter: Option<fn(&Metadata<'_>) -> bool>,
     spans: Mutex<BTreeMap<u64, Traced>>,
     events: Mutex<Vec<Traced>>,
 }
@@ -64,6 +65,13 @@ impl Traces {
             tracing::subscriber::set_global_default(traces.clone()).unwrap();
             traces
         })
+    }
+
+    /// Returns a subscriber that records only what `filter` admits.
+    pub fn with_filter(filter: fn(&Metadata<'_>) -> bool) -> Traces {
+        let mut traces = Traces::default();
+        Arc::get_mut(&mut traces.0).unwrap().filter = Some(filter);
+        traces
     }
 
     /// Returns the matching spans.
@@ -136,8 +144,8 @@ impl Visit for Fields {
 }
 
 impl Subscriber for Traces {
-    fn enabled(&self, _: &Metadata<'_>) -> bool {
-        true
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        self.0.filter.is_none_or(|admits| admits(metadata))
     }
 
     fn new_span(&self, span: &Attributes<'_>) -> Id {

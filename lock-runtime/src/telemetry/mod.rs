@@ -13,7 +13,7 @@ use std::time::Duration;
 use tracing::dispatcher::{self, Dispatch};
 use tracing::field::Empty;
 use tracing::level_filters::LevelFilter;
-use tracing::{Level, Span, debug, enabled, info_span, trace, warn};
+use tracing::{Span, debug, info_span, trace, warn};
 
 use self::redaction::{ShownKey, shown, shown_error, shown_reason, unless_redacted};
 use crate::duration::millis;
@@ -185,17 +185,20 @@ impl Telemetry {
         self.emit(|subscriber| warn!(key = %subscriber.shown(key), by, "an operator released the lock by force"));
     }
 
+    /// Only the subscriber knows whether it wants the event: a filter may look at any of its parts.
     fn emit(&self, event: impl FnOnce(&CallerSubscriber)) {
-        let Some(subscriber) = &self.subscriber else {
-            return;
-        };
-        dispatcher::with_default(&subscriber.dispatch, || {
-            // If even `ERROR` is disabled, no event can be logged, so save the cost of entering the
-            // span.
-            if enabled!(Level::ERROR) {
-                subscriber.span.in_scope(|| event(subscriber));
+        match &self.subscriber {
+            Some(subscriber) => {
+                dispatcher::with_default(&subscriber.dispatch, || subscriber.span.in_scope(|| event(subscriber)));
             }
-        });
+            None if LevelFilter::current() == LevelFilter::OFF => {}
+            // Logging was turned on after the lease had begun.
+            None => event(&CallerSubscriber {
+                dispatch: Dispatch::none(),
+                span: Span::none(),
+                redact: redaction::is_wanted(),
+            }),
+        }
     }
 }
 

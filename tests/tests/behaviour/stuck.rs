@@ -58,6 +58,20 @@ async fn long_wait_for_several_keys_names_held_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn warning_reaches_every_filter_that_admits_it() {
+    for traces in [
+        Traces::with_filter(|it| it.is_event()),
+        Traces::with_filter(|it| *it.level() == tracing::Level::WARN),
+        Traces::with_filter(|it| it.target() == "lock_runtime::long_body"),
+    ] {
+        let _subscriber = set_default(traces.clone());
+        let request = LockManager::in_memory().lock("stock").name("count");
+        request.run(sleep(MINUTE * 6)).await.unwrap();
+        assert_warnings(&traces, "lock_runtime::long_body", 1, "count");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_standby_guard_and_limited_body_do_not_warn() {
     #[distributed_lock(key = "import", max_hold = "1h", manager = locks)]
     #[distributed_lock(key = "disk", manager = locks)]
