@@ -145,7 +145,7 @@ impl LockGuard {
         };
         match outcome {
             ReleaseOutcome::Released => Ok(()),
-            ReleaseOutcome::Lost(reason) => Err(LockError::lost(lease.key(), reason)),
+            ReleaseOutcome::Lost(reason) => Err(lease.lost_error(reason)),
             ReleaseOutcome::Failed(mut failure) => {
                 let what = "could not confirm the release, so the lock may stay held until it expires: ";
                 failure.reason.insert_str(0, what);

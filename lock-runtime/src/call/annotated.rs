@@ -564,7 +564,7 @@ fn find_manager(key: &Key, manager: Option<Arc<dyn AnyManager>>) -> Result<LockM
 }
 
 fn lost(handle: &LeaseHandle, reason: LostReason) -> LockError {
-    let key = handle.inner().key().clone();
+    let key = handle.inner().lost_key().clone();
     LockError::Lost { key, reason }
 }
 

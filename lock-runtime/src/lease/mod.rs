@@ -221,10 +221,7 @@ impl Lease {
             LeaseState::Lost(reason) => reason,
             LeaseState::Ended => LostReason::Missing,
         };
-        Err(LockError::Lost {
-            key: self.inner().key().clone(),
-            reason,
-        })
+        Err(self.inner().lost_error(reason))
     }
 
     /// Renews the lease to its full ttl now.

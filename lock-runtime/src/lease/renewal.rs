@@ -151,7 +151,7 @@ async fn renew_batch(mut batch: RenewalBatch) {
     let (mut claims, mut lease_of, mut unconfirmed_keys) = (Vec::new(), Vec::new(), BTreeMap::new());
     for (index, lease, parts) in &parts {
         claims.extend(parts.iter().map(|part| (part, lease.options.ttl)));
-        lease_of.resize(claims.len(), *index);
+        lease_of.extend((0..parts.len()).map(|key_index| (*index, key_index)));
         unconfirmed_keys.insert(*index, parts.len());
     }
     // The new local deadline counts from `sent`. Read the clock before sending, so that this
@@ -175,7 +175,7 @@ async fn renew_batch(mut batch: RenewalBatch) {
                 let replies = replies.into_iter().map(|(claim, reply)| (lease_of[claim], reply));
                 // A lease with several keys is extended only once all keys are confirmed. Any other
                 // reply applies at once.
-                let is_result = |(index, reply): &(usize, BackendResult<Renewed>)| {
+                let is_result = |((index, _), reply): &((usize, usize), BackendResult<Renewed>)| {
                     !matches!(reply, Ok(Renewed::Extended))
                         || *unconfirmed_keys.entry(*index).and_modify(|keys| *keys -= 1).or_default() == 0
                 };
@@ -186,13 +186,13 @@ async fn renew_batch(mut batch: RenewalBatch) {
             () = &mut overdue, if !batch.leases.is_empty() => {
                 let reason = "the server did not reply to a lease renewal in time; check the server's load and the \
                     network";
-                batch.leases.keys().map(|index| (*index, Err(BackendError::unknown(reason)))).collect()
+                batch.leases.keys().map(|index| ((*index, 0), Err(BackendError::unknown(reason)))).collect()
             }
         };
         // Collects the leases that get their first result. Dropping it reschedules them.
         let mut ended = RenewalBatch::new(&renewals);
         let (mut late, mut applied) = (Vec::new(), Vec::new());
-        for (index, reply) in results {
+        for ((index, key_index), reply) in results {
             let first = batch.leases.remove_entry(&index);
             let is_first = first.is_some();
             ended.leases.extend(first);
@@ -200,7 +200,7 @@ async fn renew_batch(mut batch: RenewalBatch) {
             late.extend((!is_first).then_some(lease));
             // Ignore a late failure, because a retry may have succeeded in the meantime.
             if is_first || failure_of(&reply).is_none() {
-                applied.push((lease, reply));
+                applied.push((lease, key_index, reply));
             }
         }
         apply_replies(&renewals, sent, applied);
@@ -216,16 +216,21 @@ fn failure_of(reply: &BackendResult<Renewed>) -> Option<&str> {
     (failure.kind != BackendErrorKind::WrongType).then_some(&failure.reason)
 }
 
-fn apply_replies(renewals: &Renewals, sent: BootInstant, replies: Vec<(&Arc<LeaseInner>, BackendResult<Renewed>)>) {
+/// Each reply comes with its lease, and with the index of its key in that lease.
+fn apply_replies(
+    renewals: &Renewals,
+    sent: BootInstant,
+    replies: Vec<(&Arc<LeaseInner>, usize, BackendResult<Renewed>)>,
+) {
     let (now, mut failed, mut answered) = (renewals.clock.now(), None, None);
     // Skip released leases: the release may have reached the server before the renewal.
-    for (lease, reply) in replies.into_iter().filter(|(lease, _)| !lease.is_released()) {
+    for (lease, key_index, reply) in replies.into_iter().filter(|(lease, ..)| !lease.is_released()) {
         match failure_of(&reply) {
             Some(reason) => failed = failed.or_else(|| Some((lease, reason.to_owned()))),
             None => answered = Some(lease),
         }
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken));
-        lease.apply_reply(sent, now, reply);
+        lease.apply_reply(sent, now, key_index, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {
             explain_loss(lease, &background);
         }
@@ -285,7 +290,7 @@ pub(super) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
         if let Some(admin) = &lease.context.capabilities.admin
             && let Some(by) = admin.released_by(&lease.claim).await
         {
-            lease.telemetry.released_by_force(lease.key(), &by);
+            lease.telemetry.released_by_force(lease.lost_key(), &by);
         }
     });
 }

@@ -168,7 +168,7 @@ pub(crate) async fn run<F: Future>(handle: LeaseHandle, on_lost: OnLost, body: F
 pub(crate) async fn end<T>(mut handle: Option<LeaseHandle>, outcome: Result<T, LostReason>) -> Result<T, LockError> {
     let key = handle
         .as_ref()
-        .map_or_else(Key::empty, |handle| handle.inner().key().clone());
+        .map_or_else(Key::empty, |handle| handle.inner().lost_key().clone());
     let end = outcome
         .as_ref()
         .map_or_else(|reason| BodyEnd::Lost(*reason), |_| BodyEnd::Finished);

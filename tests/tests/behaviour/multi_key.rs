@@ -366,3 +366,21 @@ async fn losing_one_key_runs_compensation_with_key_list() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn loss_names_key_that_is_gone() {
+    each_backend(async |fixture| {
+        let (locks, traces) = (fixture.manager(), lock_tests::traces::Traces::default());
+        let _subscriber = tracing::subscriber::set_default(traces.clone());
+        let body = async {
+            locks.force_release("second").await.unwrap();
+            std::future::pending::<()>().await;
+        };
+        let error = locks.lock_all(["first", "second"]).run(body).await.unwrap_err();
+        assert_eq!(error.key().unwrap().as_str(), "second");
+        let warning = || traces.warnings("lease lost").pop();
+        lock_tests::eventually("the warning", lock_tests::TIMEOUT, async || warning().is_some()).await;
+        assert_eq!(warning().unwrap().fields.get("key"), "second");
+    })
+    .await;
+}

@@ -20,7 +20,7 @@ use crate::background::timer::{Timer, TimerKey};
 use crate::context::ManagerContext;
 use crate::context::outage_log::FailureGuard;
 use crate::context::warnings::Warning;
-use crate::error::LostReason;
+use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::commits::Commits;
@@ -97,6 +97,8 @@ struct Signals {
 
 struct Progress {
     state: LeaseState,
+    /// See [`LeaseInner::lost_key`].
+    lost_key_index: usize,
     /// True once the release has started. This is separate from `state`, because a lost lease is
     /// also released, but stays `Lost`.
     is_released: bool,
@@ -186,6 +188,7 @@ impl LeaseInner {
         let long_at = (options.max_hold.is_none() && !options.is_leader).then(|| grant.granted_at.plus(LONG_BODY));
         let progress = Progress {
             state: LeaseState::Held,
+            lost_key_index: 0,
             is_released: false,
             is_storing: false,
             is_stopped: false,
@@ -226,6 +229,15 @@ impl LeaseInner {
 
     pub(crate) fn key(&self) -> &Key {
         self.claim.key()
+    }
+
+    /// Returns the key that a renewal has found gone or taken, and otherwise the first one.
+    pub(crate) fn lost_key(&self) -> &Key {
+        &self.claim.keys.all()[self.progress.lock().lost_key_index]
+    }
+
+    pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
+        LockError::lost(self.lost_key(), reason)
     }
 
     /// Returns the current state. If the deadline has passed, the state becomes `Lost`, but no task
@@ -449,7 +461,7 @@ impl LeaseInner {
         // Log last, because the tracing subscriber may be slow.
         if let Some(suppressed) = self.context.warnings.admit(Warning::LeaseLost) {
             self.telemetry
-                .lost(self.key(), self.fence, reason, self.held_for(), suppressed);
+                .lost(self.lost_key(), self.fence, reason, self.held_for(), suppressed);
         }
     }
 

@@ -84,7 +84,13 @@ impl LeaseInner {
         (self.options.ttl / 3).min(LONGEST).min(left / 2)
     }
 
-    pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: BackendResult<Renewed>) {
+    pub(crate) fn apply_reply(
+        &self,
+        sent: BootInstant,
+        now: BootInstant,
+        key_index: usize,
+        reply: BackendResult<Renewed>,
+    ) {
         let mut progress = self.progress.lock();
         if progress.is_released && !progress.is_storing {
             // Ignore the reply. If the release reached the server first, the renewal found no lock,
@@ -118,6 +124,9 @@ impl LeaseInner {
                     progress.failing = Some(Box::new(FailureGuard::new(&self.context, FailingOperation::Lease)));
                 }
             }
+        }
+        if is_held && progress.state.loss().is_some() {
+            progress.lost_key_index = key_index;
         }
         drop(progress);
         self.announce(failure_reason);

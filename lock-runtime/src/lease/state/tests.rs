@@ -86,7 +86,7 @@ async fn first_loss_reason_is_kept_and_wakes_waiting_task() {
 async fn max_hold_ends_renewed_lease() {
     let lease = lease(&CallOptions::fail().max_hold(TTL + SECOND));
     advance(SECOND * 5).await;
-    lease.apply_reply(now(), now(), Ok(Renewed::Extended));
+    lease.apply_reply(now(), now(), 0, Ok(Renewed::Extended));
     assert_eq!(lease.remaining(), SECOND * 6);
     advance(SECOND * 6).await;
     assert_eq!(lease.state(), LeaseState::Lost(LostReason::MaxHold));
@@ -169,7 +169,7 @@ async fn renewal_counts_from_time_it_was_sent() {
     let sent = now();
     assert!(lease.begin_renewal(sent));
     advance(SECOND).await;
-    lease.apply_reply(sent, now(), Ok(Renewed::Extended));
+    lease.apply_reply(sent, now(), 0, Ok(Renewed::Extended));
     lease.end_renewal();
     assert_eq!(lease.remaining(), VALID - SECOND);
     let next = lease.next_event().since(sent);
@@ -182,7 +182,7 @@ async fn renew_now_during_renewal_schedules_another() {
     lease.renew_now(now());
     assert!(lease.begin_renewal(now()));
     lease.renew_now(now());
-    lease.apply_reply(now(), now(), Ok(Renewed::Extended));
+    lease.apply_reply(now(), now(), 0, Ok(Renewed::Extended));
     lease.end_renewal();
     assert!(lease.begin_renewal(now()));
 }
@@ -191,7 +191,7 @@ async fn renew_now_during_renewal_schedules_another() {
 async fn reply_after_deadline_does_not_extend_lease() {
     let lease = lease(&CallOptions::fail());
     advance(VALID).await;
-    lease.apply_reply(now(), now(), Ok(Renewed::Extended));
+    lease.apply_reply(now(), now(), 0, Ok(Renewed::Extended));
     assert_eq!(lease.state(), LeaseState::Lost(LostReason::Expired));
     assert_eq!(lease.deadline(), now());
 }
@@ -222,7 +222,7 @@ async fn missing_or_taken_key_loses_lease() {
         (failure(BackendErrorKind::WrongType), LostReason::Taken),
     ] {
         let lease = lease(&CallOptions::fail());
-        lease.apply_reply(now(), now(), reply);
+        lease.apply_reply(now(), now(), 0, reply);
         assert_eq!(lease.state(), LeaseState::Lost(reason));
     }
 }
@@ -231,12 +231,12 @@ async fn missing_or_taken_key_loses_lease() {
 async fn failed_renewal_is_retried_soon_and_keeps_deadline() {
     for kind in [BackendErrorKind::Transient, BackendErrorKind::Permanent] {
         let lease = lease(&CallOptions::fail());
-        lease.apply_reply(now(), now(), failure(kind));
+        lease.apply_reply(now(), now(), 0, failure(kind));
         assert_eq!((lease.state(), lease.remaining()), (LeaseState::Held, VALID));
         assert_eq!(lease.next_event().since(now()), SECOND);
     }
     let short = lease(&CallOptions::fail().ttl(SECOND));
-    short.apply_reply(now(), now(), failure(BackendErrorKind::Transient));
+    short.apply_reply(now(), now(), 0, failure(BackendErrorKind::Transient));
     assert_eq!(short.next_event().since(now()), SECOND / 10);
 }
 
@@ -244,7 +244,7 @@ async fn failed_renewal_is_retried_soon_and_keeps_deadline() {
 async fn lost_lease_does_not_count_as_failing() {
     let lease = lease(&CallOptions::fail());
     lease.mark_lost(LostReason::Taken);
-    lease.apply_reply(now(), now(), unknown());
+    lease.apply_reply(now(), now(), 0, unknown());
     assert!(lease.progress.lock().failing.is_none());
 }
 
@@ -252,7 +252,7 @@ async fn lost_lease_does_not_count_as_failing() {
 async fn reply_after_release_is_ignored() {
     let lease = lease(&CallOptions::fail());
     lease.start_release();
-    lease.apply_reply(now(), now(), Ok(Renewed::Taken));
+    lease.apply_reply(now(), now(), 0, Ok(Renewed::Taken));
     assert_eq!(lease.state(), LeaseState::Ended);
 }
 
@@ -269,7 +269,7 @@ async fn request_timeout_leaves_time_for_second_renewal() {
     let late = BootInstant::from_nanos(short.deadline().as_nanos() - 500_000_000);
     assert_eq!(short.request_timeout(late), left / 2);
     assert!(short.begin_renewal(late));
-    short.apply_reply(now(), late, unknown());
+    short.apply_reply(now(), late, 0, unknown());
     short.end_renewal();
     assert_eq!(short.schedule_after_hand_off(late).1, late.plus(left / 8));
 }
