@@ -32,17 +32,19 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 /// Generates the new function body, which runs the user's statements under the lock.
 ///
 /// ```text
-/// let mut __call = Call::new(&const { CallOptions::retry().site(..) });
+/// let mut __call = Call::new();
 /// let __kept;                                       // with `compensate`
 /// let __output;
 /// {
 ///     let Point { x, .. } = __arg0;                 // for `ParamKind::Pattern`
 ///     __kept = (Clone::clone(&id),);                // with `compensate`
-///     Call::manager(&mut __call, &(manager));       // with `manager`
-///     Call::part(&mut __call, "order:", &id);
-///     let __ttl: Duration = settings.ttl;           // with `ttl = settings.ttl`
-///     Call::set(&mut __call, CallOptions::ttl, __ttl);
-///     { let mut __call = Call::below(&mut __call, ..); .. }   // for each lower attribute
+///     {                                             // for each attribute
+///         let __lock = Call::attribute(&mut __call, &const { CallOptions::retry().site(..) });
+///         Attribute::manager(__lock, &(manager));   // with `manager`
+///         Attribute::part(__lock, "order:", &id);
+///         let __ttl: Duration = settings.ttl;       // with `ttl = settings.ttl`
+///         Attribute::set(__lock, CallOptions::ttl, __ttl);
+///     }
 ///     let __body = pin!(async move { .. });
 ///     __output = Call::run(&mut __call, __body).await;
 /// }
@@ -59,19 +61,18 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 /// only one compile error.
 fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     let private = Private::of(plan);
-    let options = call_options(&private, plan, item);
     let returns = returns(&private, plan, item);
     let future = body_future(&private, plan, item);
     let has_once = plan.stack().any(|plan| plan.once.is_some());
     let Steps { begin, run, output } = match &plan.queue {
-        Some(queue) => queue_expand::steps(&private, queue, item, &options, &returns, &future),
+        Some(queue) => queue_expand::steps(&private, queue, item, &returns, &future),
         None => {
             // `returns` comes before the codec, because its error for a wrong type hides the
             // codec's.
             let declare_returns = has_once.then(|| quote_spanned!(mixed_site()=> let __returns = #returns;));
             let returns = if has_once { mixed("__returns") } else { returns };
             Steps {
-                begin: quote_spanned!(mixed_site()=> let mut __call = #private::Call::new(#options); #declare_returns),
+                begin: quote_spanned!(mixed_site()=> let mut __call = #private::Call::new(); #declare_returns),
                 run: quote_spanned! {mixed_site()=>
                     let __body = ::core::pin::pin!(#future);
                     __output = #private::Call::run(&mut __call, __body).await;
@@ -81,12 +82,7 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
         }
     };
     let [declare_codec, cache, use_cached] = once_steps(&private, item).map(|step| has_once.then_some(step));
-    let set_up_lower = plan.lower.iter().map(|plan| {
-        let (options, set_up) = (call_options(&private, plan, item), set_up(&private, plan, item));
-        quote_spanned! {mixed_site()=>
-            { let mut __call = #private::Call::below(&mut __call, #options); #set_up }
-        }
-    });
+    let attributes = plan.stack().map(|plan| attribute(&private, plan, item));
 
     let destructure = drop_order::destructure_parameters(item);
     let compensation = plan.compensation.as_ref();
@@ -99,7 +95,6 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
         });
         quote_spanned!(mixed_site()=> __kept = (#(#clones,)*);)
     });
-    let set_up = set_up(&private, plan, item);
     let compensate = compensation.map(|compensation| compensate(&private, compensation, item));
     quote_spanned! {mixed_site()=>
         #begin
@@ -109,8 +104,7 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
         {
             #destructure
             #keep
-            #set_up
-            #(#set_up_lower)*
+            #(#attributes)*
             #run
             #cache
         }
@@ -133,13 +127,13 @@ fn once_steps(private: &Private<'_>, item: &Item) -> [TokenStream; 3] {
     ]
 }
 
-/// Generates `Call::once(&mut __call, &__codec, Once { ttl, .. });`.
+/// Generates `Attribute::once(__lock, &__codec, Once { ttl, .. });`.
 fn set_once(private: &Private<'_>, once: &OncePlan) -> TokenStream {
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = fingerprint(private, once);
     let formerly = &once.formerly;
     quote_spanned! {mixed_site()=>
-        #private::Call::once(&mut __call, &__codec, #private::Once {
+        #private::Attribute::once(__lock, &__codec, #private::Once {
             ttl: #ttl,
             inner_item: {
                 const fn __here() {}
@@ -261,27 +255,30 @@ fn compensate(private: &Private<'_>, compensation: &Compensation, item: &Item) -
     }
 }
 
-/// Generates the statements that evaluate the manager, the keys and the options in each call.
-fn set_up(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
+/// Generates the block that evaluates one attribute's manager, keys and options in each call.
+fn attribute(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let manager = set_manager(private, plan);
     let keys = set_keys(private, plan, item);
     let durations = set_durations(private, plan);
     let permits = set_permits(private, plan, item);
     let once = plan.once.as_ref().map(|once| set_once(private, once));
-    quote!(#manager #keys #durations #permits #once)
+    let options = call_options(private, plan, item);
+    quote_spanned! {mixed_site()=>
+        {
+            let __lock = #private::Call::attribute(&mut __call, #options);
+            #manager #keys #durations #permits #once
+        }
+    }
 }
 
-/// Generates `Call::manager(&mut __call, &(manager));` if the `manager` option is given.
+/// Generates `Attribute::manager(__lock, &(manager));` if the `manager` option is given.
 fn set_manager(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
     let manager = plan.manager.as_ref()?;
     let span = located(manager);
     let private = private.at(span);
-    let set = match plan.queue {
-        None => quote_spanned!(span=> #private::Call::manager),
-        Some(_) => quote_spanned!(span=> #private::queue::JobCall::manager),
-    };
+    let set = quote_spanned!(span=> #private::Attribute::manager);
     let manager = quote_spanned!(span=> &(#manager));
-    Some(quote_spanned!(mixed_site()=> #set(&mut __call, #manager);))
+    Some(quote_spanned!(mixed_site()=> #set(__lock, #manager);))
 }
 
 /// Returns the span at which the compiler reports that the return type does not fit the
@@ -322,13 +319,13 @@ fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     }
 }
 
-/// Generates the statements that build all lock keys. `Call::next_key(&mut __call);` separates one
+/// Generates the statements that build all lock keys. `Attribute::next_key(__lock);` separates one
 /// key from the next.
 fn set_keys(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let mut tokens = TokenStream::new();
     for (position, key) in plan.keys.iter().enumerate() {
         if position > 0 {
-            tokens.extend(quote_spanned!(mixed_site()=> #private::Call::next_key(&mut __call);));
+            tokens.extend(quote_spanned!(mixed_site()=> #private::Attribute::next_key(__lock);));
         }
         tokens.extend(set_key(private, key));
         tokens.extend(reject_template(private, key, item));
@@ -336,7 +333,7 @@ fn set_keys(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     tokens
 }
 
-/// Generates `Call::reject_template(&mut __call, &["id"]);` for an expression that names no
+/// Generates `Attribute::reject_template(__lock, &["id"]);` for an expression that names no
 /// parameter. Its value may be a template that a macro cannot see, as in `key = ORDER`.
 ///
 /// Other expressions are not checked, because a caller's data may contain `<id>`.
@@ -351,14 +348,14 @@ fn reject_template(private: &Private<'_>, key: &Key, item: &Item) -> Option<Toke
     if parameters.is_empty() || used.iter().any(|name| item.binds(&plain(name))) {
         return None;
     }
-    Some(quote_spanned!(mixed_site()=> #private::Call::#reject(&mut __call, &[#(#parameters),*]);))
+    Some(quote_spanned!(mixed_site()=> #private::Attribute::#reject(__lock, &[#(#parameters),*]);))
 }
 
 /// Generates the statements that build one lock key. For the template `"order:<id>:items"`:
 ///
 /// ```text
-/// Call::part(&mut __call, "order:", &id);
-/// Call::text(&mut __call, ":items");
+/// Attribute::part(__lock, "order:", &id);
+/// Attribute::text(__lock, ":items");
 /// ```
 fn set_key(private: &Private<'_>, key: &Key) -> TokenStream {
     let (span, parts) = match key {
@@ -366,7 +363,7 @@ fn set_key(private: &Private<'_>, key: &Key) -> TokenStream {
             let span = located(expr);
             let private = private.at(span);
             let key = quote_spanned!(span=> #private::key(#expr));
-            return quote_spanned!(mixed_site()=> #private::Call::key(&mut __call, #key););
+            return quote_spanned!(mixed_site()=> #private::Attribute::key(__lock, #key););
         }
         Key::List(expr) => return set_key_list(private, expr),
         Key::Template(template, parts) => (located(template), parts),
@@ -378,21 +375,21 @@ fn set_key(private: &Private<'_>, key: &Key) -> TokenStream {
         match part {
             KeyPart::Literal(literal) => text.push_str(literal),
             KeyPart::Value(value) => {
-                let part = quote_spanned!(span=> #private_at_key::Call::part);
+                let part = quote_spanned!(span=> #private_at_key::Attribute::part);
                 let value = quote_spanned!(span=> &#value);
-                tokens.extend(quote_spanned!(mixed_site()=> #part(&mut __call, #text, #value);));
+                tokens.extend(quote_spanned!(mixed_site()=> #part(__lock, #text, #value);));
                 text.clear();
             }
         }
     }
     if !text.is_empty() || tokens.is_empty() {
-        tokens.extend(quote_spanned!(mixed_site()=> #private::Call::text(&mut __call, #text);));
+        tokens.extend(quote_spanned!(mixed_site()=> #private::Attribute::text(__lock, #text);));
     }
     tokens
 }
 
 /// Generates the statement for the `keys` option, such as
-/// `Call::keys(&mut __call, keys(&(self.ids)));`.
+/// `Attribute::keys(__lock, keys(&(self.ids)));`.
 ///
 /// A variable or a field is borrowed, so that the body can still use it. Any other expression is
 /// passed by value, because it may be an iterator.
@@ -404,7 +401,7 @@ fn set_key_list(private: &Private<'_>, expr: &Expr) -> TokenStream {
     } else {
         quote_spanned!(span=> #private::keys(#expr))
     };
-    quote_spanned!(mixed_site()=> #private::Call::keys(&mut __call, #list);)
+    quote_spanned!(mixed_site()=> #private::Attribute::keys(__lock, #list);)
 }
 
 /// Returns true if `expr` names an existing value, such as `ids`, `self.ids`, `lists[0]` or `*ids`.
@@ -422,7 +419,7 @@ fn is_place(expr: &Expr) -> bool {
 ///
 /// ```text
 /// let __permits: u32 = settings.exports;
-/// Call::permits(&mut __call, __permits);
+/// Attribute::permits(__lock, __permits);
 /// ```
 fn set_permits(private: &Private<'_>, plan: &Plan, item: &Item) -> Option<TokenStream> {
     let expr = match plan.options.permits.as_ref()? {
@@ -432,7 +429,7 @@ fn set_permits(private: &Private<'_>, plan: &Plan, item: &Item) -> Option<TokenS
     let ty = quote_spanned!(located(expr)=> ::core::primitive::u32);
     Some(quote_spanned! {mixed_site()=>
         let __permits: #ty = #expr;
-        #private::Call::permits(&mut __call, __permits);
+        #private::Attribute::permits(__lock, __permits);
     })
 }
 
@@ -450,7 +447,7 @@ fn is_constant(expr: &Expr, item: &Item) -> bool {
 ///
 /// ```text
 /// let __ttl: Duration = settings.ttl;
-/// Call::set(&mut __call, CallOptions::ttl, __ttl);
+/// Attribute::set(__lock, CallOptions::ttl, __ttl);
 /// ```
 ///
 /// For the `once` option, only the `let` is generated: `set_once` uses its variable.
@@ -482,9 +479,9 @@ fn set_durations(private: &Private<'_>, plan: &Plan) -> TokenStream {
         let setter = mixed(option);
         let set = match option {
             "once" => TokenStream::new(),
-            "retry_delay" => quote_spanned!(mixed_site()=> #private::queue::JobCall::retry_delay(&mut __call, #value);),
+            "retry_delay" => quote_spanned!(mixed_site()=> #private::Attribute::retry_delay(__lock, #value);),
             _ => {
-                quote_spanned!(mixed_site()=> #private::Call::set(&mut __call, #private::CallOptions::#setter, #value);)
+                quote_spanned!(mixed_site()=> #private::Attribute::set(__lock, #private::CallOptions::#setter, #value);)
             }
         };
         tokens.extend(quote_spanned!(mixed_site()=> let #value: #ty = #expr; #set));

@@ -214,7 +214,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
 /// the lock is held or earlier jobs are waiting for it:
 ///
 /// ```text
-/// let mut __call = JobCall::new(&const { .. }, &__DISTRIBUTED_LOCK_FUNCTION);
+/// let mut __call = JobCall::new(&__DISTRIBUTED_LOCK_FUNCTION);
 /// let __returns = returns_or_queues::<Ret>();
 /// ..
 ///     if JobCall::must_enqueue(&mut __call).await {
@@ -234,7 +234,6 @@ pub(crate) fn steps(
     private: &Private<'_>,
     queue: &QueuePlan,
     item: &Item,
-    options: &TokenStream,
     returns: &TokenStream,
     future: &TokenStream,
 ) -> Steps {
@@ -253,7 +252,7 @@ pub(crate) fn steps(
     Steps {
         begin: quote_spanned! {mixed_site()=>
             #items
-            let mut __call = #private::queue::JobCall::new(#options, &__DISTRIBUTED_LOCK_FUNCTION);
+            let mut __call = #private::queue::JobCall::new(&__DISTRIBUTED_LOCK_FUNCTION);
             let __returns = #returns;
         },
         run: quote_spanned! {mixed_site()=>

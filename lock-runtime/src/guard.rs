@@ -7,6 +7,7 @@ use crate::fence::Fence;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release::ReleaseOutcome;
+use crate::shield::scope::{self, ShieldToken};
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
 ///
@@ -40,9 +41,9 @@ pub struct LockGuard {
 
 impl LockGuard {
     pub(crate) fn new(handle: LeaseHandle) -> Self {
-        handle.inner().set_used(true);
-        if handle.is_first() {
+        if handle.is_owner() {
             let lease = handle.inner();
+            lease.begin_use(scope::current().as_ref().map(ShieldToken::new));
             lease.context.guards.lock().insert(lease.claim.value.token);
         }
         Self { handle }
@@ -50,7 +51,7 @@ impl LockGuard {
 
     /// Call this before the release, because a hand-off keeps the owner token.
     fn unregister(&self) {
-        if self.handle.is_first() {
+        if self.handle.is_owner() {
             let lease = self.handle.inner();
             lease.context.guards.lock().remove(&lease.claim.value.token);
         }

@@ -78,6 +78,7 @@ mod fence;
 mod guard;
 #[cfg(any(doc, doctest))]
 pub mod guide;
+mod hold;
 mod holder;
 #[cfg(feature = "queue")]
 mod job_settings;
@@ -105,10 +106,11 @@ pub use election::campaign::Leadership;
 pub use error::{LockError, LostReason};
 pub use fence::Fence;
 pub use guard::LockGuard;
+pub use hold::blocking::spawn_blocking;
+pub use hold::nesting::current;
 pub use holder::{Holder, WaitingProcess};
 pub use key::Key;
 pub use lease::Lease;
-pub use lease::reentrancy::{current, spawn_blocking};
 /// Runs an async function under a distributed lock.
 ///
 /// <!--
@@ -162,6 +164,7 @@ pub mod __private {
     pub use lock_macros::key_from_template;
 
     pub use crate::call::annotated::Call;
+    pub use crate::call::attribute::Attribute;
     pub use crate::call::key_list::{KeyList, keys};
     pub use crate::call::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
     pub use crate::call::return_type::{

@@ -59,7 +59,15 @@ impl OnConflict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLost {
     Abort,
+    /// Like `Abort`, and the function's `compensate` runs afterwards.
+    Compensate,
     Continue,
+}
+
+impl OnLost {
+    pub(crate) fn drops_body(self) -> bool {
+        self != Self::Continue
+    }
 }
 
 /// Who is expected to cancel a body. This decides whether a cancellation logs a warning.
@@ -140,7 +148,6 @@ pub struct CallOptions {
     pub(crate) stopped_by: StoppedBy,
     is_leader: bool,
     is_tick: bool,
-    pub(crate) compensates: bool,
 }
 
 /// These methods are `const`, so that the macro can build an attribute's options as a constant.
@@ -167,7 +174,6 @@ impl CallOptions {
             stopped_by: StoppedBy::Caller,
             is_leader: false,
             is_tick: false,
-            compensates: false,
         }
     }
 
@@ -314,7 +320,7 @@ impl CallOptions {
 
     #[must_use]
     pub const fn compensate(mut self) -> Self {
-        self.compensates = true;
+        self.on_lost = OnLost::Compensate;
         self
     }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::error::LockError;
 use crate::guard::LockGuard;
+use crate::hold;
 use crate::key::{Key, Keys};
-use crate::lease::run;
 use crate::manager::LockManager;
 #[cfg(feature = "once")]
 use crate::once::record::Fingerprint;
@@ -488,6 +488,6 @@ impl LockRequest {
     pub async fn run<F: Future>(self, body: F) -> Result<F::Output, LockError> {
         let (manager, keys, options) = self.without_result()?;
         let handle = manager.acquire(keys, &options).await?;
-        run::run(handle, options.on_lost, body).await
+        hold::body::run(handle, &options, body).await
     }
 }

@@ -27,10 +27,11 @@ use crate::background::clock::BootInstant;
 use crate::context::outage_log::FailingAcquire;
 use crate::duration::whole_millis;
 use crate::error::{ConflictCause, LockError};
+use crate::hold::nesting;
 use crate::holder::StoredLock;
 use crate::key::Keys;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::{reentrancy, release};
+use crate::lease::release;
 use crate::options::{LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
@@ -647,7 +648,7 @@ impl<'a> AcquireCall<'a> {
         let waited = self.options.wait.holder.map(|_| self.now().since(self.limits.started));
         let cause = ConflictCause {
             wanted_permit: self.options.wants_permit,
-            held: reentrancy::surrounding()
+            held: nesting::surrounding()
                 .iter()
                 .rev()
                 .flat_map(|lease| lease.keys())

@@ -21,9 +21,10 @@ use uuid::Uuid;
 use crate::backend::{NewRecord, REPLY_TIMEOUT, RecordKind, ScheduleBackend};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::ManagerContext;
+use crate::hold::nesting;
 use crate::key::{Key, Keys, hash};
+use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
-use crate::lease::{Lease, reentrancy};
 use crate::options::LockMode;
 use crate::sync::Mutex;
 
@@ -301,7 +302,7 @@ fn short_name(key: &Key) -> String {
 }
 
 fn exclusive_leases() -> Vec<Lease> {
-    let mut leases = reentrancy::surrounding();
+    let mut leases = nesting::surrounding();
     leases.retain(|lease| lease.inner().claim.value.mode == LockMode::Exclusive && lease.is_held());
     leases
 }

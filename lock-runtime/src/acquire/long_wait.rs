@@ -10,8 +10,8 @@ use super::wait_queues::CallId;
 use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
+use crate::hold::nesting;
 use crate::key::Keys;
-use crate::lease::reentrancy;
 use crate::options::{ResolvedOptions, StoppedBy};
 use crate::telemetry::stuck::{self, LONG_WAIT};
 
@@ -29,7 +29,7 @@ impl Acquirer {
     ) -> Option<BoxFuture<'a, Cycle>> {
         // Standbys and jobs are meant to wait.
         let may_warn = options.wait.holder? > LONG_WAIT && options.lease.stopped_by == StoppedBy::Caller;
-        if !may_warn && reentrancy::current().is_none() {
+        if !may_warn && nesting::current().is_none() {
             return None;
         }
         let until_waited = move |time| self.background().sleep(started.plus(time).since(self.clock().now()));

@@ -2,7 +2,7 @@
 //! may change in any version.
 
 pub(crate) mod annotated;
-mod compensation;
+pub(crate) mod attribute;
 pub(crate) mod key_list;
 pub(crate) mod key_template;
 pub(crate) mod return_type;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use crate::candidate::{Candidate, until_shutdown};
 use crate::error::LockError;
-use crate::lease::{Lease, reentrancy, run};
+use crate::hold::{body, nesting};
+use crate::lease::Lease;
 use crate::request::LockRequest;
 
 impl LockRequest {
@@ -60,14 +61,14 @@ impl LockRequest {
             loop {
                 let handle = candidate.acquire(&options).await?;
                 let lease = handle.lease().clone();
-                match run::run(handle, options.on_lost, async { work(lease).await }).await {
+                match body::run(handle, &options, async { work(lease).await }).await {
                     Err(LockError::Lost { .. }) => {}
                     ended => return ended,
                 }
             }
         };
         let ended = until_shutdown(&context, leading).await;
-        if ended.is_none() && reentrancy::current().is_some() {
+        if ended.is_none() && nesting::current().is_some() {
             context.record_refused_call();
         }
         ended.unwrap_or(Err(LockError::ShutDown { key: Some(key) }))

@@ -1,8 +1,7 @@
 //! A call of a function with `on_conflict = "queue"`: it either runs the body or enqueues a job.
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::ops::{Deref, DerefMut};
-use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 
@@ -15,12 +14,12 @@ use super::enqueue::request::{after_conflict, no_unfinished_jobs};
 use super::ticket::Ticket;
 use crate::backend::BoxFuture;
 use crate::call::annotated::{BodyOutput, Call};
-use crate::call::key_template::ManagerRef;
+use crate::call::attribute::{Attribute, NoBody, out_of_order};
 use crate::call::return_type::Fallible;
 use crate::error::LockError;
-use crate::key::Key;
-use crate::manager::LockManager;
-use crate::options::{CallOptions, MAX_DURATION};
+use crate::hold::Hold;
+use crate::hold::body::Body;
+use crate::options::MAX_DURATION;
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
@@ -31,14 +30,8 @@ use crate::options::{CallOptions, MAX_DURATION};
 pub struct JobCall {
     inner: Call,
     function: &'static Function,
-    /// The attribute's `retry_delay`, if it is computed at run time.
-    retry_delay: Option<Duration>,
     /// `Some` if a worker makes this call.
     job: Option<JobRun>,
-    manager: Option<LockManager>,
-    /// The key under which the job will be enqueued. It is set if the lock is held or earlier jobs
-    /// are waiting for the lock.
-    taken: Option<Key>,
     /// `Some` if the function returns this ticket instead of running its body.
     ticket: Option<Ticket>,
 }
@@ -46,96 +39,48 @@ pub struct JobCall {
 impl JobCall {
     /// Creates a call that has not acquired its lock yet.
     #[must_use]
-    pub fn new(options: &'static CallOptions, function: &'static Function) -> Self {
+    pub fn new(function: &'static Function) -> Self {
         Self {
-            inner: Call::new(options),
+            inner: Call::new(),
             function,
-            retry_delay: None,
             job: JobRun::starting(function.path),
-            manager: None,
-            taken: None,
             ticket: None,
         }
     }
 
-    /// Sets the manager to use instead of the installed one. A job always uses its worker's
-    /// manager.
-    pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
-        self.inner.manager(manager);
-        self.manager = Some(manager.manager().clone());
-    }
-
-    /// Sets the option `retry_delay` for this call.
-    pub fn retry_delay(&mut self, delay: Duration) {
-        self.retry_delay = Some(delay);
-    }
-
-    /// Tries to acquire the lock. Returns true if the call must become a job instead, because the
-    /// lock is held or earlier jobs are waiting for it.
+    /// Acquires the locks. Returns true if the call must become a job instead, because its top lock
+    /// is held or earlier jobs are waiting for it.
     pub fn must_enqueue(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             if captured_call::is_wanted() {
-                self.taken = self.inner.requested_key().cloned();
                 return true;
             }
-            if let Some(job) = self.job.clone() {
-                if let Err(report) = self.acquire_as_job(&job).await {
+            let acquired = match (self.inner.attributes.split_first_mut(), &self.job) {
+                (Some((top, lower)), Some(job)) => job.runner().acquire(top, lower).await.map_err(|report| {
                     job.set_report(report);
                     // The worker ignores this output.
                     self.ticket = Some(job.runner().ticket());
-                }
-                return false;
-            }
-            match self.acquire_directly().await {
-                Ok(()) => {}
-                // The holder may be an enclosing body, such as a job that schedules its next step.
-                Err(LockError::Conflict { key, .. } | LockError::Reentered { key, .. }) => self.taken = Some(key),
-                Err(error) => self.inner.reject(error),
-            }
-            self.taken.is_some()
+                    Box::new(NoBody::Skipped)
+                }),
+                (Some((top, lower)), None) => match acquire_directly(top, lower).await.transpose() {
+                    Some(acquired) => acquired,
+                    None => return true,
+                },
+                (None, _) => Err(out_of_order().into()),
+            };
+            self.inner.proceed(acquired);
+            false
         })
     }
 
-    async fn acquire_as_job(&mut self, job: &JobRun) -> Result<(), RunReport> {
-        let (key, options, _) = self.inner.take_request()?;
-        self.inner.mark_as_job();
-        let handle = job.runner().acquire(key, options).await?;
-        Ok(self.inner.take_lease(handle)?)
-    }
-
-    /// Tries the lock once, for a call by the application.
-    async fn acquire_directly(&mut self) -> Result<(), LockError> {
-        self.check_retry_delay()?;
-        let manager = self.manager.clone().or_else(LockManager::current);
-        // If the call has no manager or no key, the acquire below reports that error.
-        let mut precondition = match manager.zip(self.inner.requested_key().cloned()) {
-            Some((manager, key)) => Some(no_unfinished_jobs(&manager, key)?),
-            None => None,
-        };
-        poll_fn(|context| self.inner.poll_acquire(precondition.take(), context)).await
-    }
-
-    fn check_retry_delay(&self) -> Result<(), LockError> {
-        if let Some(delay) = self
-            .retry_delay
-            .filter(|delay| delay.is_zero() || *delay > MAX_DURATION)
-        {
-            return Err(LockError::invalid_option(
-                self.inner.requested_key(),
-                "retry_delay",
-                format!("must be greater than zero and at most 100 years, but is {delay:?}"),
-            ));
-        }
-        Ok(())
-    }
-
-    fn capture(&mut self, arguments: Arguments) -> Result<CapturedCall, LockError> {
-        self.check_retry_delay()?;
+    fn capture(&self, arguments: Arguments) -> Result<CapturedCall, LockError> {
+        let top = self.inner.attributes.first().ok_or_else(out_of_order)?;
+        check_retry_delay(top)?;
         Ok(CapturedCall {
-            manager: self.manager.take(),
-            key: self.taken.take().ok_or_else(|| self.inner.take_error())?,
+            manager: top.named_manager(),
+            key: top.only_key()?,
             function: self.function,
-            retry_delay: self.retry_delay.unwrap_or(self.function.retry_delay),
+            retry_delay: top.retry_delay.unwrap_or(self.function.retry_delay),
             arguments,
         })
     }
@@ -176,8 +121,7 @@ impl JobCall {
     ) -> impl Future + use<'a, R> {
         let error = output.as_deref().and_then(R::error);
         let failed_for_good = self.job.as_ref().filter(|_| error.is_some_and(|it| !is_transient(it)));
-        let record = |job: &'a JobRun| Some(job.runner().record_permanent_error(self.inner.lowest_lease()?.clone()));
-        OptionFuture::from(failed_for_good.and_then(record))
+        OptionFuture::from(failed_for_good.map(|job| job.runner().record_permanent_error()))
     }
 
     /// Like [`Call::output`].
@@ -193,18 +137,36 @@ impl JobCall {
         if let Some(ticket) = self.ticket {
             return Ok(ticket);
         }
-        let (lost, error) = (self.inner.lost_reason(), self.inner.take_error());
-        match (&self.job, lost) {
-            (Some(job), Some(reason)) => job.set_report(RunReport::Lost(reason)),
-            // Of the errors of a lower attribute, only an expired wait uses an attempt.
-            (Some(job), None) if !error.is_conflict() => {
-                job.set_report(RunReport::Refused(error));
-                return Ok(job.runner().ticket());
-            }
-            _ => {}
+        if let (Some(job), Some(reason)) = (&self.job, self.inner.lost_reason()) {
+            job.set_report(RunReport::Lost(reason));
         }
-        Err(error)
+        Err(self.inner.take_error())
     }
+}
+
+/// Acquires the locks for a call by the application. Returns `None` if it must become a job.
+async fn acquire_directly(top: &Attribute, lower: &mut [Attribute]) -> Result<Option<Body>, Box<NoBody>> {
+    check_retry_delay(top)?;
+    let key = top.only_key()?;
+    let manager = top.find_manager(&key)?;
+    let precondition = no_unfinished_jobs(&manager, key.clone())?;
+    let mut hold = match manager.acquire_if(key.into(), &top.options, Some(precondition)).await {
+        // The holder may be an enclosing body, such as a job that schedules its next step.
+        Err(LockError::Conflict { .. } | LockError::Reentered { .. }) => return Ok(None),
+        acquired => Hold::from(acquired?),
+    };
+    for attribute in lower {
+        attribute.acquire_into(&mut hold).await?;
+    }
+    Ok(Some(Body::begin(hold, &top.options)?))
+}
+
+fn check_retry_delay(top: &Attribute) -> Result<(), LockError> {
+    if let Some(delay) = top.retry_delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION) {
+        let reason = format!("must be greater than zero and at most 100 years, but is {delay:?}");
+        return Err(LockError::invalid_option(top.all_keys().next(), "retry_delay", reason));
+    }
+    Ok(())
 }
 
 /// Lets the generated code use the inner [`Call`].

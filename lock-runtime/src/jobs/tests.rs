@@ -39,9 +39,10 @@ fn run(run: JobRun) -> Running {
 }
 
 pub(crate) async fn ship(locks: &LockManager, log: &Log, number: u32) -> Result<Outcome<()>, LockError> {
-    let (mut call, returns) = (JobCall::new(&SPEC, &FUNCTION), returns_or_queues());
-    call.manager(locks);
-    call.key(Key::from("order"));
+    let (mut call, returns) = (JobCall::new(&FUNCTION), returns_or_queues());
+    let attribute = call.attribute(&SPEC);
+    attribute.manager(locks);
+    attribute.key(Key::from("order"));
     let output = if call.must_enqueue().await {
         call.enqueue(Arguments::new().with(&NUMBER, &number)).await;
         None

@@ -50,15 +50,15 @@ impl Commits {
         Some(self.successes()).filter(|_| self.running.is_empty())
     }
 
-    /// Returns the running commits of a lost lease, and until when to wait for them. Returns `None`
-    /// if there are none, or if that time has passed.
-    pub(crate) fn to_await(&self, now: BootInstant) -> Option<(TaskTracker, BootInstant)> {
-        if self.running.is_empty() {
-            return None;
-        }
+    /// Returns the running commits, or `None` if there are none.
+    pub(crate) fn running(&self) -> Option<TaskTracker> {
         // `TaskTracker::wait` returns only after `close`. A closed tracker still counts new tokens.
         self.running.close();
-        let deadline = *self.deadline.get_or_init(|| now.plus(COMMIT_TIMEOUT));
-        (now < deadline).then(|| (self.running.clone(), deadline))
+        (!self.running.is_empty()).then(|| self.running.clone())
+    }
+
+    /// Returns until when the loss of this lease waits for commits.
+    pub(crate) fn deadline(&self, now: BootInstant) -> BootInstant {
+        *self.deadline.get_or_init(|| now.plus(COMMIT_TIMEOUT))
     }
 }

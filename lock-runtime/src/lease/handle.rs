@@ -3,22 +3,18 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use tokio::task::unconstrained;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
-use crate::context::warnings::FunctionWarning;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
-use crate::lease::commits::Commits;
 use crate::lease::release::{self, PendingRelease, Until};
 use crate::lease::state::{LeaseInner, NewLease};
-use crate::options::{ResolvedOptions, StoppedBy};
-use crate::shield::scope::{self, ShieldToken};
+use crate::options::{LockMode, ResolvedOptions, StoppedBy};
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldEnd;
 
@@ -26,29 +22,18 @@ use crate::telemetry::metrics::HoldEnd;
 pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
-    kind: HandleKind,
-    /// Keeps the enclosing `shield(…)` future running if its caller drops it. Held from the start
-    /// of the body until `compensate` has finished.
-    shield: Option<ShieldToken>,
-    /// Makes a shutdown wait for what the call does after a loss: its `compensate`, or the rest of
-    /// a body whose commit was running.
+    state: HandleState,
+    /// See [`delay_shutdown`](Self::delay_shutdown).
     shutdown: Option<TaskTrackerToken>,
-    /// How many successful commits the body has had the chance to see.
-    commits_seen: u32,
-    /// True if a loss cancels the body that was last polled with this handle, or with its original.
-    pub(crate) aborts: bool,
-    /// True while the function's lower attributes acquire their locks, which is no body yet.
-    pub(crate) awaits_lower: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum HandleKind {
-    /// The handle of the call that acquired the lease, before its body has started.
-    First,
-    /// The handle of the call that acquired the lease, after its body has started.
-    Running,
-    Reentered,
-    /// A handle that was already released, and no longer keeps the lease held.
+enum HandleState {
+    /// The handle of the call that has acquired the lease.
+    Owner,
+    /// The handle of a re-entrant call, or of a blocking closure.
+    Shared,
+    /// The handle no longer keeps the lease held.
     Released,
 }
 
@@ -79,12 +64,8 @@ impl LeaseHandle {
         Self {
             lease: Lease::new(lease),
             active_leases,
-            kind: HandleKind::First,
-            shield: None,
+            state: HandleState::Owner,
             shutdown: None,
-            commits_seen: 0,
-            aborts: true,
-            awaits_lower: false,
         }
     }
 
@@ -114,21 +95,15 @@ impl LeaseHandle {
 
     /// Returns true if this handle belongs to the call that acquired the lease. Returns false for a
     /// re-entered call, and after the release.
-    pub(crate) fn is_first(&self) -> bool {
-        matches!(self.kind, HandleKind::First | HandleKind::Running)
+    pub(crate) fn is_owner(&self) -> bool {
+        self.state == HandleState::Owner
     }
 
-    pub(crate) fn is_released(&self) -> bool {
-        self.kind == HandleKind::Released
-    }
-
-    /// Marks the body as started. Call this before each poll; repeated calls do nothing.
-    pub(crate) fn begin_body(&mut self) {
-        if self.kind == HandleKind::First && !self.awaits_lower {
-            self.kind = HandleKind::Running;
-            self.inner().set_used(true);
-            self.shield = self.inner().shield_token();
-        }
+    /// Returns the handle for a nested call that wants the lock in `mode`.
+    pub(crate) fn reenter(&self, mode: LockMode) -> Self {
+        let mut handle = self.clone();
+        handle.lease = self.lease.reentered(mode);
+        handle
     }
 
     pub(crate) fn inner(&self) -> &LeaseInner {
@@ -137,19 +112,6 @@ impl LeaseHandle {
 
     pub(crate) fn lease(&self) -> &Lease {
         &self.lease
-    }
-
-    /// Links the lease to that of the attribute above it.
-    pub(crate) fn stack_below(&mut self, upper: &Lease) {
-        self.lease = self.lease.below(upper.clone());
-        if self.lease.stack().any(|lease| lease.inner().options.max_hold.is_some()) {
-            self.lease.stack().for_each(|lease| lease.inner().allow_long_body());
-        }
-    }
-
-    /// Returns true if a loss would drop the code that runs now, and nothing would compensate.
-    pub(crate) fn drops_without_compensation(&self) -> bool {
-        self.aborts && self.is_first() && self.shutdown.is_none() && scope::is_innermost(self.shield.as_ref())
     }
 
     pub(crate) fn background(&self) -> &Arc<BackgroundRuntime> {
@@ -163,63 +125,39 @@ impl LeaseHandle {
         self.release_after(HoldEnd::Completed, Until::Answered)
     }
 
-    /// Like [`release`](Self::release), for a call whose body has ended. If the options allow it,
-    /// the call waits only until the release is written to the socket.
-    pub(crate) fn end_call(&mut self) -> Option<PendingRelease> {
+    /// Like [`release`](Self::release), for a call that is about to return. The future waits as
+    /// long as that call must. If the options allow it, that is only until the release is written
+    /// to the socket.
+    pub(crate) fn end_call(&mut self) -> Option<impl Future<Output = ()> + use<>> {
         let until = if self.inner().options.may_return_early {
             Until::Written
         } else {
             Until::Answered
         };
-        self.release_after(HoldEnd::Completed, until)
+        let release = self
+            .release_after(HoldEnd::Completed, until)
+            .filter(|release| !release.is_done())?;
+        let (lease, limit) = (self.inner(), self.inner().context.request_limit());
+        let has_limit = lease.options.stopped_by == StoppedBy::Caller && limit < Duration::MAX;
+        let timeout = has_limit.then(|| (Arc::clone(self.background()), lease.clock.now().plus(limit)));
+        // After a timeout, the release continues in the background. A failure is already logged.
+        Some(async move {
+            match timeout {
+                Some((background, deadline)) => drop(Box::pin(background.timeout_at(deadline, release.wait())).await),
+                None => drop(release.wait().await),
+            }
+        })
     }
 
-    /// Makes a shutdown and a shield wait for the call's compensation.
-    pub(crate) fn expect_compensation(&mut self) {
-        self.delay_shutdown();
-        if self.kind == HandleKind::Reentered {
-            self.shield = ShieldToken::current();
-        }
-    }
-
-    /// Makes a shutdown wait until this handle is dropped.
+    /// Makes the shutdown of the lease's manager wait until this handle is dropped, also after its
+    /// release.
     pub(crate) fn delay_shutdown(&mut self) {
         self.shutdown = Some(self.inner().context.tasks.token());
     }
 
-    /// Returns true if a tied transaction has committed since the last poll that left the body
-    /// pending.
-    pub(crate) fn has_new_commit(&self) -> bool {
-        let commits = self.inner().commits();
-        commits.is_some_and(|commits| commits.successes() != self.commits_seen)
-    }
-
-    /// Records that the body is still pending after a poll. `delivered` is the number of successful
-    /// commits before that poll, if it is known.
-    pub(crate) fn mark_commits_seen(&mut self, delivered: Option<u32>) {
-        self.commits_seen = delivered.unwrap_or(self.commits_seen);
-    }
-
-    /// Records that the body has finished. Returns the reason if its output is void, because the
-    /// lease was lost by then and the body has not just committed.
-    pub(crate) fn finish(&self) -> Option<LostReason> {
-        self.inner().finish().filter(|_| !self.has_new_commit())
-    }
-
-    /// Returns a future that waits for the running commits of a lost lease, or `None` if there is
-    /// nothing to wait for. After a timeout, the commits continue in the background.
-    pub(crate) fn wait_for_commits(&mut self) -> Option<BoxFuture<'static, ()>> {
-        let (running, deadline) = self.inner().commits()?.to_await(self.inner().clock.now())?;
-        self.delay_shutdown();
-        let background = Arc::clone(self.background());
-        Some(Box::pin(async move {
-            drop(background.timeout_at(deadline, unconstrained(running.wait())).await);
-        }))
-    }
-
     fn release_after(&mut self, end: HoldEnd, until: Until) -> Option<PendingRelease> {
-        let kind = std::mem::replace(&mut self.kind, HandleKind::Released);
-        if kind == HandleKind::Released {
+        let state = std::mem::replace(&mut self.state, HandleState::Released);
+        if state == HandleState::Released {
             return None;
         }
         let handles = &self.inner().handles;
@@ -231,7 +169,7 @@ impl LeaseHandle {
             let release = Arc::clone(&self.active_leases).release(&lease, end, until);
             // A shutdown may have released the lease before the body returned its result.
             release.or_else(|| self.active_leases.store_result(&lease))
-        } else if kind == HandleKind::Running {
+        } else if state == HandleState::Owner {
             // A job that returns may leave a closure to finish, but a leader's closure may never
             // finish.
             let is_stopped = lease.options.stopped_by == StoppedBy::Library && end != HoldEnd::Completed;
@@ -247,39 +185,24 @@ impl LeaseHandle {
 
 impl Clone for LeaseHandle {
     fn clone(&self) -> Self {
-        let mut kind = self.kind;
-        if kind != HandleKind::Released {
+        let mut state = self.state;
+        if state != HandleState::Released {
             self.inner().handles.fetch_add(1, Ordering::Relaxed);
-            kind = HandleKind::Reentered;
+            state = HandleState::Shared;
         }
         Self {
             lease: self.lease.clone(),
             active_leases: Arc::clone(&self.active_leases),
-            kind,
-            shield: None,
+            state,
             shutdown: None,
-            commits_seen: self.inner().commits().map_or(0, Commits::successes),
-            aborts: self.aborts,
-            awaits_lower: false,
         }
     }
 }
 
 impl Drop for LeaseHandle {
     fn drop(&mut self) {
-        let is_cancelled = self.kind == HandleKind::Running && !std::thread::panicking();
         // After a normal return, the handle is already released and this does nothing. After a
         // cancellation or a panic, this starts the release, which continues in the background.
         drop(self.release_after(HoldEnd::of_drop(), Until::Answered));
-        let lease = self.inner();
-        let function = lease.options.function;
-        if is_cancelled
-            && lease.options.stopped_by == StoppedBy::Caller
-            // The top attribute speaks for a stack.
-            && self.lease.stack().count() == 1
-            && lease.context.warnings.admit_for(FunctionWarning::Cancelled, function, lease.clock.now())
-        {
-            lease.telemetry.cancelled(lease.key(), function);
-        }
     }
 }

@@ -4,11 +4,9 @@
 pub(crate) mod active_leases;
 pub(crate) mod commits;
 pub(crate) mod handle;
-pub(crate) mod reentrancy;
 pub(crate) mod release;
 pub(crate) mod releases_in_flight;
 pub(crate) mod renewal;
-pub(crate) mod run;
 pub(crate) mod state;
 pub(crate) mod timer;
 
@@ -23,6 +21,7 @@ use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::state::{LeaseInner, LeaseState, deadline};
+use crate::options::LockMode;
 
 /// [`Lease::extend`] returns an error for the first renewal that fails after this timeout. Retries
 /// are at most 2 s apart, so it returns within 5 s.
@@ -31,39 +30,30 @@ const EXTEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// A held lock: its key, its fencing token, and how long it remains valid. Cheap to clone. A clone
 /// does not keep the lock held.
 ///
+/// If a function has several attributes, its lease stands for all of their locks, and is lost if
+/// one of them is.
+///
 /// Only [`extend`](Self::extend) sends a request to the backend.
 #[derive(Clone)]
 pub struct Lease(Arc<dyn AnyLease>);
 
-/// [`LeaseInner`] as a trait object, to save compile time. With the concrete type, the compiler
-/// would check all of its fields for `Send` and for drop order in each function that keeps a lease
-/// across an `await`.
+/// A lease as one call sees it.
+///
+/// A trait object also saves compile time. With [`LeaseInner`] itself, the compiler would check all
+/// of its fields for `Send` and for drop order in each function that keeps a lease across an
+/// `await`.
 trait AnyLease: Send + Sync {
+    /// The lease whose keys and fencing token the call sees.
     fn inner(&self) -> &LeaseInner;
     fn into_inner(self: Arc<Self>) -> Arc<LeaseInner>;
 
-    fn upper(&self) -> Option<&Lease> {
+    fn parts(&self) -> Option<&[Lease]> {
         None
     }
-}
 
-/// The lease of an attribute that has another one above it.
-struct Stacked {
-    own: Arc<LeaseInner>,
-    upper: Lease,
-}
-
-impl AnyLease for Stacked {
-    fn inner(&self) -> &LeaseInner {
-        &self.own
-    }
-
-    fn into_inner(self: Arc<Self>) -> Arc<LeaseInner> {
-        Arc::clone(&self.own)
-    }
-
-    fn upper(&self) -> Option<&Lease> {
-        Some(&self.upper)
+    /// The mode that the call has asked for, if it has re-entered the lease.
+    fn reentered_as(&self) -> Option<LockMode> {
+        None
     }
 }
 
@@ -77,9 +67,74 @@ impl AnyLease for LeaseInner {
     }
 }
 
+/// A lease that an enclosing call has acquired.
+struct Reentered(Arc<LeaseInner>, LockMode);
+
+impl AnyLease for Reentered {
+    fn inner(&self) -> &LeaseInner {
+        &self.0
+    }
+
+    fn into_inner(self: Arc<Self>) -> Arc<LeaseInner> {
+        Arc::clone(&self.0)
+    }
+
+    fn reentered_as(&self) -> Option<LockMode> {
+        Some(self.1)
+    }
+}
+
+/// The leases of several attributes.
+struct Stack {
+    parts: Vec<Lease>,
+    main: Arc<LeaseInner>,
+}
+
+impl AnyLease for Stack {
+    fn inner(&self) -> &LeaseInner {
+        &self.main
+    }
+
+    fn into_inner(self: Arc<Self>) -> Arc<LeaseInner> {
+        Arc::clone(&self.main)
+    }
+
+    fn parts(&self) -> Option<&[Lease]> {
+        Some(&self.parts)
+    }
+}
+
 impl Lease {
     pub(crate) fn new(lease: Arc<LeaseInner>) -> Self {
         Self(lease)
+    }
+
+    fn reentered(&self, mode: LockMode) -> Self {
+        Self(Arc::new(Reentered(self.clone_inner(), mode)))
+    }
+
+    /// Returns the lease of a call that has also acquired `lower`.
+    pub(crate) fn with_lower(&self, lower: &Self) -> Self {
+        let parts = [self.parts(), lower.parts()].concat();
+        let main = Self::main_of(parts.iter()).unwrap_or(lower).clone_inner();
+        Self(Arc::new(Stack { parts, main }))
+    }
+
+    /// Returns the lowest exclusive lease, or else the lowest one. Only the fencing tokens of an
+    /// exclusive lock put its holders in order.
+    pub(crate) fn main_of<'a>(leases: impl Iterator<Item = &'a Self>) -> Option<&'a Self> {
+        // Of equal items, `max_by_key` returns the last.
+        leases
+            .max_by_key(|lease| lease.0.reentered_as().unwrap_or(lease.inner().claim.value.mode) == LockMode::Exclusive)
+    }
+
+    /// Returns the lease of each attribute, from the top down.
+    pub(crate) fn parts(&self) -> &[Self] {
+        self.0.parts().unwrap_or(std::slice::from_ref(self))
+    }
+
+    pub(crate) fn inners(&self) -> impl DoubleEndedIterator<Item = &LeaseInner> {
+        self.parts().iter().map(Self::inner)
     }
 
     pub(crate) fn inner(&self) -> &LeaseInner {
@@ -94,18 +149,17 @@ impl Lease {
         std::ptr::eq(self.inner(), other.inner())
     }
 
-    fn below(&self, upper: Self) -> Self {
-        let own = self.clone_inner();
-        Self(Arc::new(Stacked { own, upper }))
-    }
-
-    /// Returns this lease and those of the attributes above it, from the bottom up.
-    pub(crate) fn stack(&self) -> impl Iterator<Item = &Self> {
-        std::iter::successors(Some(self), |lease| lease.0.upper())
+    /// Returns the part that has `once`, and its result. That of a re-entered lease is the
+    /// enclosing call's, so it does not count.
+    #[cfg(feature = "once")]
+    pub(crate) fn pending_result(&self) -> Option<(&Self, &crate::once::record::PendingResult)> {
+        let mut own = self.parts().iter().filter(|part| part.0.reentered_as().is_none());
+        own.find_map(|part| Some((part, &**part.inner().result.get()?)))
     }
 
     /// Returns the lock's key, without the namespace. For a lease on several locks, returns the
-    /// first key that the call lists.
+    /// first key that the call lists. With several attributes, it is the key that belongs to
+    /// [`fence`](Self::fence).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -122,7 +176,8 @@ impl Lease {
     }
 
     /// Returns the keys of all locks that this lease holds, without duplicates, in the order in
-    /// which the call lists them.
+    /// which the call lists them. With several attributes, these are only the keys that belong to
+    /// [`fence`](Self::fence).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -140,6 +195,9 @@ impl Lease {
 
     /// Returns the fencing token of this lease. Send it with every write that the lock protects.
     ///
+    /// With several attributes, this is the token of the lowest exclusive lock, or of the lowest
+    /// lock if none is exclusive. If more than one is exclusive, use [`fence_of`](Self::fence_of).
+    ///
     /// ```
     /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {
     /// // UPDATE orders SET address = $1, fence = $2 WHERE id = $3 AND fence <= $2
@@ -150,6 +208,40 @@ impl Lease {
     #[must_use]
     pub fn fence(&self) -> Fence {
         self.inner().fence
+    }
+
+    /// Returns the fencing token of one of the call's keys, or `None` if the call has not locked
+    /// `key`. The keys of enclosing calls do not count.
+    ///
+    /// Tokens of different keys cannot be compared, so each write needs the token of the lock that
+    /// protects it. `key` is taken as it is, as in [`LockManager::lock`](crate::LockManager::lock).
+    /// If two attributes lock it with different managers, this is the lower one's token.
+    ///
+    /// ```
+    /// use lock_runtime::{LockError, current, distributed_lock, key};
+    ///
+    /// #[distributed_lock(key = "order:<id>")]
+    /// #[distributed_lock(key = "stock:<item>")]
+    /// async fn reserve(id: u64, item: u64) -> Result<(), LockError> {
+    ///     let lease = current().expect("a locked body has a lease");
+    ///     assert!(lease.fence_of(key!("order:<id>")).is_some());
+    ///     assert_eq!(lease.fence_of(key!("stock:<item>")), Some(lease.fence()));
+    ///     assert_eq!(lease.fence_of("courier"), None);
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), LockError> {
+    /// # let _guard = lock_runtime::LockManager::in_memory().set_default();
+    /// # reserve(7, 3).await
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn fence_of(&self, key: impl Into<Key>) -> Option<Fence> {
+        let key = key.into();
+        self.parts()
+            .iter()
+            .rfind(|part| part.keys().contains(&key))
+            .map(Self::fence)
     }
 
     /// Returns the time until the lease expires, unless it is renewed first. Zero if it was lost or
@@ -165,8 +257,8 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.stack()
-            .map(|lease| lease.inner().remaining())
+        self.inners()
+            .map(LeaseInner::remaining)
             .fold(Duration::MAX, Duration::min)
     }
 
@@ -187,35 +279,11 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.stack()
-            .all(|lease| lease.inner().visible_state() == LeaseState::Held)
+        self.inners().all(|lease| lease.visible_state() == LeaseState::Held)
     }
 
-    /// Returns an error if the lease is not valid any more. Use it with `?` before a step that
-    /// needs the lock. In the lease's own body, it also checks the leases of the enclosing bodies,
-    /// because their loss cannot cancel blocking code. It skips those with `on_lost = "continue"`.
-    ///
-    /// ```
-    /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {
-    /// # fn write_batch(_: u32) {}
-    /// for batch in 0..100 {
-    ///     lease.ensure_held()?;
-    ///     write_batch(batch);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::Lost`] if the lease was lost or released, or if its leader, schedule or worker
-    /// has stopped.
-    pub fn ensure_held(&self) -> Result<(), LockError> {
-        self.stack().try_for_each(Self::check)?;
-        reentrancy::check_enclosing(self)
-    }
-
-    fn check(&self) -> Result<(), LockError> {
+    /// Checks one part.
+    pub(crate) fn check(&self) -> Result<(), LockError> {
         let reason = match self.inner().visible_state() {
             LeaseState::Held => return Ok(()),
             LeaseState::Lost(reason) => reason,
@@ -255,17 +323,15 @@ impl Lease {
     ///
     /// Cancel safe: if the future is dropped, the renewal continues in the background.
     pub async fn extend(&self) -> Result<(), LockError> {
-        let mut next = Some(self);
-        while let Some(lease) = next {
-            lease.extend_own().await?;
-            next = lease.0.upper();
+        for part in self.parts().iter().rev() {
+            part.extend_own().await?;
         }
         Ok(())
     }
 
     /// Returns a future that sees only what ends after this call.
-    fn next_end(&self) -> impl Future<Output = ()> {
-        select_all(self.stack().map(|lease| Box::pin(lease.inner().wait_ended()))).map(drop)
+    pub(crate) fn next_end(&self) -> impl Future<Output = ()> {
+        select_all(self.inners().map(|lease| Box::pin(lease.wait_ended()))).map(drop)
     }
 
     async fn extend_own(&self) -> Result<(), LockError> {
@@ -342,7 +408,7 @@ impl Lease {
             let lost = self.next_end();
             // Create the `lost` future before this check, because the future only sees losses that
             // happen after its creation.
-            if let Some(reason) = self.stack().find_map(|lease| lease.inner().visible_state().loss()) {
+            if let Some(reason) = self.inners().find_map(|lease| lease.visible_state().loss()) {
                 return reason;
             }
             lost.await;

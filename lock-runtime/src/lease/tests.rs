@@ -6,11 +6,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::backend::Released;
+use crate::hold::body::run;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::releases_in_flight::ReleasesInFlight;
-use crate::lease::run::run;
 use crate::manager::mock_backend::{MockBackend, active_leases, lease, ms};
-use crate::options::{CallOptions, OnLost};
+use crate::options::CallOptions;
 
 /// Longer than every test.
 const LONG: Duration = Duration::from_secs(600);
@@ -55,7 +55,8 @@ async fn loss_wakes_both_first_and_reentered_body() {
     let (_, manager) = MockBackend::default().manager();
     let held = lease(&manager, &CallOptions::fail());
     let first = LeaseHandle::new(Arc::clone(&held), active_leases(&manager));
-    let bodies = [first.clone(), first].map(|handle| tokio::spawn(run(handle, OnLost::Abort, pending::<()>())));
+    let bodies =
+        [first.clone(), first].map(|handle| tokio::spawn(run(handle, &const { CallOptions::fail() }, pending::<()>())));
     sleep(ms(1)).await;
     held.mark_lost(LostReason::Expired);
     for body in bodies {
@@ -69,7 +70,7 @@ async fn call_waits_for_reply_to_its_release() {
     let (_, manager) = backend.manager();
     let handle = LeaseHandle::new(lease(&manager, &CallOptions::fail()), active_leases(&manager));
     let began = Instant::now();
-    run(handle, OnLost::Abort, async {}).await.unwrap();
+    run(handle, &const { CallOptions::fail() }, async {}).await.unwrap();
     assert_eq!(began.elapsed(), ms(100));
 }
 

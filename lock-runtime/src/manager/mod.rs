@@ -1,5 +1,7 @@
 //! `LockManager`: acquires and inspects the locks in one backend, and shuts down.
 
+#[cfg(feature = "once")]
+mod cached_result;
 pub(crate) mod holder_stream;
 #[cfg(test)]
 pub(crate) mod mock_backend;
@@ -29,10 +31,10 @@ use crate::background::runtime::BackgroundRuntime;
 use crate::context::{ManagerContext, default_owner};
 use crate::error::{LockError, LostReason, Private, Reentry};
 use crate::fence::Fence;
+use crate::hold::nesting::{self, SurroundingLease};
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
-use crate::lease::reentrancy::{self, SurroundingLease};
 use crate::lease::release::Until;
 use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
@@ -358,10 +360,10 @@ impl LockManager {
         keys.try_change(|key| context.add_namespace(key))?;
         context.capabilities.check_key_count(keys)?;
         let mut resolved = context.resolve_options(options, keys.first())?;
-        let (held, caller) = reentrancy::find_held(context, keys, resolved.mode);
+        let caller = nesting::caller(context);
         (resolved.caller, resolved.lease.body) = (caller, caller.max(Caller::InBody));
         let key = || keys.first().clone();
-        match held {
+        match nesting::find_held(context, keys, resolved.mode) {
             None => Ok(Continue(resolved)),
             Some(SurroundingLease::Covers(handle)) if options.reentrant => match handle.inner().loss() {
                 None => Ok(Break(handle)),
@@ -451,10 +453,7 @@ impl ManagerInner {
             Some(precondition) => Box::pin(acquire_after(precondition, acquire)).await,
         };
         match &outcome {
-            Ok(Acquisition::Lease(handle)) => {
-                metrics.finish(Ok(handle.inner().granted_at.since_origin()));
-                handle.inner().enter_shield();
-            }
+            Ok(Acquisition::Lease(handle)) => metrics.finish(Ok(handle.inner().granted_at.since_origin())),
             Ok(Acquisition::Cached(_)) => metrics.discard(),
             Err(error) => {
                 if matches!(error, LockError::ShutDown { .. }) && options.lease.stopped_by == StoppedBy::Caller {

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::lease::reentrancy::WORKER;
+use crate::hold::ambient::WORKER;
 use crate::manager::LockManager;
 
 thread_local! {

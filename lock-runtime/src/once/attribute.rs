@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 use crate::call::annotated::{BodyOutput, Call};
+use crate::call::attribute::Attribute;
 use crate::call::return_type::Fallible;
 use crate::encoding::{self, EncodingError, ReadBack, Value};
 use crate::once::ResultCodec;
@@ -77,16 +78,32 @@ pub struct Once {
     pub fingerprint: Option<Fingerprint>,
 }
 
-impl Call {
-    /// Lets a cached result stand in for the lock and the body. Call this after all other options.
+impl Attribute {
+    /// Lets a cached result stand in for this lock, the lower ones and the body.
     pub fn once<R>(&mut self, codec: &ResultCodec<R>, once: Once) {
-        acquire_once(self, once, codec.read_back);
+        self.set_once(once, codec.read_back);
     }
 
+    fn set_once(&mut self, once: Once, read_back: ReadBack) {
+        self.once = Some(Box::new(ResultSpec {
+            function: Some(Function {
+                path: self.options.site.function,
+                inner_item: once.inner_item,
+                formerly: once.formerly,
+            }),
+            request: None,
+            fingerprint: once.fingerprint,
+            ttl: once.ttl,
+            read_back,
+        }));
+    }
+}
+
+impl Call {
     /// Makes the release cache a successful `output`. Do not await between the body and this.
     pub fn cache<R>(&self, codec: &ResultCodec<R>, output: &BodyOutput<R>) {
-        if let Some(output) = output {
-            codec.cache(self.handle_with_once(), output);
+        if let (Some(body), Some(output)) = (self.body(), output) {
+            codec.cache(body, output);
         }
     }
 
@@ -102,23 +119,4 @@ impl Call {
             }
         }
     }
-}
-
-fn acquire_once(call: &mut Call, once: Once, read_back: ReadBack) {
-    let (key, options, manager) = match call.take_request() {
-        Ok(request) => request,
-        Err(error) => return call.reject(error),
-    };
-    let spec = ResultSpec {
-        function: Some(Function {
-            path: options.site.function,
-            inner_item: once.inner_item,
-            formerly: once.formerly,
-        }),
-        request: None,
-        fingerprint: once.fingerprint,
-        ttl: once.ttl,
-        read_back,
-    };
-    call.acquire_with(Box::pin(async move { manager.acquire_once(key, options, spec).await }));
 }

@@ -4,22 +4,19 @@ pub(crate) mod attribute;
 pub(crate) mod record;
 mod request;
 
-use std::ops::ControlFlow::{Break, Continue};
 use std::sync::atomic::Ordering;
 
 use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
 
-use crate::acquire::Acquisition;
 use crate::backend::RecordKind;
-use crate::call::annotated::PendingOnce;
 use crate::encoding::{EncodingError, ReadBack};
-use crate::error::{LockError, Private, Reentry};
+use crate::error::LockError;
+use crate::hold::body::Body;
 use crate::key::Key;
-use crate::lease::handle::LeaseHandle;
+use crate::lease::Lease;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
-use crate::once::record::{PendingResult, ReadResult, ResultSpec};
-use crate::options::{CallOptions, MAX_DURATION};
+use crate::once::record::ReadResult;
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates this value, so that a
 /// return type that cannot be cached causes a single compile error, which points at that type.
@@ -68,62 +65,27 @@ impl LockManager {
         };
         Ok(self.request(key, forget).await?.contains(&true))
     }
-
-    /// Returns the cached result, or acquires the lock for a body whose result is to be cached.
-    ///
-    /// The future is boxed, because an `async fn` would be compiled in each crate that awaits it.
-    fn acquire_once(&self, key: Key, mut options: CallOptions, spec: ResultSpec) -> PendingOnce<'_> {
-        Box::pin(async move {
-            check_once(&key, &spec)?;
-            self.0.context.capabilities.results(&key)?;
-            let mut keys = key.clone().into();
-            // `once` allows `permits = 1`, but its body must run alone.
-            let wants_permit = options.permits.take().is_some();
-            let Continue(mut resolved) = self.resolve(&mut keys, &options)? else {
-                return Err(LockError::Reentered {
-                    key,
-                    by: Private(Reentry::Call),
-                });
-            };
-            (resolved.accepts_result, resolved.wants_permit) = (true, wants_permit);
-            let clock = self.0.acquirer(&key)?.clock();
-            let started = clock.now();
-            match self.0.acquire(&keys, &resolved, options.on_conflict, None).await? {
-                Acquisition::Lease(handle) => {
-                    handle.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
-                    Ok(Continue(handle))
-                }
-                Acquisition::Cached(record) => {
-                    let waited = clock.now().since(started);
-                    resolved.lease.metrics.not_acquired("cached", waited);
-                    spec.read(&key, &record).map(Break)
-                }
-            }
-        })
-    }
 }
 
 impl<R> ResultCodec<R> {
-    /// Makes the release of `handle` cache a successful `output`.
+    /// Makes the release of `body` cache a successful `output`.
     ///
     /// Call this in the poll that has ended the body. If the call were cancelled in between, the
     /// next call would run the body again.
-    fn cache(&self, handle: Option<&LeaseHandle>, output: &R) {
-        if let Some(handle) = handle
-            && (self.is_success)(output)
-        {
-            attach_result(handle, &|| (self.write)(output));
+    fn cache(&self, body: &Body, output: &R) {
+        if (self.is_success)(output) {
+            attach_result(body, &|| (self.write)(output));
         }
     }
 }
 
-fn attach_result(handle: &LeaseHandle, write: &dyn Fn() -> Result<Box<RawValue>, EncodingError>) {
-    let lease = handle.inner();
-    let Some(pending) = lease.result.get().filter(|it| !it.is_tied.load(Ordering::Acquire)) else {
+fn attach_result(body: &Body, write: &dyn Fn() -> Result<Box<RawValue>, EncodingError>) {
+    let pending = body.lease().and_then(Lease::pending_result);
+    let Some((lease, pending)) = pending.filter(|(_, it)| !it.is_tied.load(Ordering::Acquire)) else {
         return;
     };
-    // A body that a loss aborts has no output after one.
-    if !handle.aborts && handle.finish().is_some() {
+    let lease = lease.inner();
+    if body.has_finished_without(lease) {
         return lease.report_not_cached("the lease was already lost");
     }
     // Serializing runs user code, which may panic. So first store an error as the result. After a
@@ -134,17 +96,4 @@ fn attach_result(handle: &LeaseHandle, write: &dyn Fn() -> Result<Box<RawValue>,
     if let Err(reason) = value {
         lease.telemetry.value_not_stored(lease.key(), &reason);
     }
-}
-
-fn check_once(key: &Key, spec: &ResultSpec) -> Result<(), LockError> {
-    if let Some(Err(error)) = &spec.fingerprint {
-        let reason = format!("the value cannot be serialized ({error}); pass one that can");
-        return Err(LockError::invalid_option(Some(key), "fingerprint", reason));
-    }
-    let result_ttl = spec.ttl;
-    if result_ttl.is_zero() || result_ttl > MAX_DURATION {
-        let reason = format!("must be greater than zero and at most 100 years, but is {result_ttl:?}");
-        return Err(LockError::invalid_option(Some(key), "once", reason));
-    }
-    Ok(())
 }

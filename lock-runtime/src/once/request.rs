@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::attribute::result_codec;
 use super::record::{Fingerprinted, ResultSpec};
 use crate::error::LockError;
-use crate::lease::run;
+use crate::hold::body::Body;
 use crate::request::LockRequest;
 
 impl LockRequest {
@@ -122,20 +122,15 @@ impl LockRequest {
             ttl: result_ttl,
             read_back: result_codec.read_back,
         };
-        // Declared before the pinned body, so that the body is dropped before the lock is released.
-        let mut handle = match self.manager.acquire_once(key, *options, spec).await? {
-            Continue(handle) => Some(handle),
+        let mut locked = match self.manager.acquire_once(self.keys, *options, Box::new(spec)).await? {
+            Continue(handle) => Body::begin(handle.into(), options)?,
             Break(cached) => return cached.decode(result_codec.read),
         };
-        let outcome = {
-            let body = pin!(body);
-            let outcome = run::run_while_held(&mut handle, options.on_lost, body).await;
-            outcome.inspect(|output| result_codec.cache(handle.as_ref(), output))
-        };
-        let lease = handle.as_ref().map(|handle| handle.lease().clone());
-        run::end(handle, outcome).await.or_else(|lost| {
-            let committed = lease.and_then(|lease| lease.inner().committed_result());
-            committed.ok_or(lost)?.decode(result_codec.read)
-        })
+        let outcome = locked
+            .run(pin!(body))
+            .await
+            .inspect(|output| result_codec.cache(&locked, output));
+        locked.release().await;
+        outcome.or_else(|lost| locked.committed_result().ok_or(lost)?.decode(result_codec.read))
     }
 }

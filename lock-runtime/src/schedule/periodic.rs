@@ -27,11 +27,12 @@ use crate::context::warnings::Warning;
 use crate::duration::millis;
 use crate::error::LockError;
 use crate::error_text::{storable, with_sources};
+use crate::hold::Hold;
+use crate::hold::body::Body;
 use crate::holder::Holder;
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::run::{self, run_while_held};
-use crate::options::{CallOptions, Caller, MAX_DURATION, OnLost, STANDBY_INTERVAL};
+use crate::options::{CallOptions, Caller, MAX_DURATION, STANDBY_INTERVAL};
 use crate::request::LockRequest;
 use crate::telemetry;
 use crate::telemetry::metrics::OverdueGauge;
@@ -237,10 +238,11 @@ where
         };
         // A shutdown must wait until the outcome is recorded.
         handle.delay_shutdown();
-        // Declare `handle` before `body`, so that dropping this future cancels the job before
-        // releasing the lock.
-        let mut handle = Some(handle);
-        // Store the job's result outside `body`. `run_while_held` discards the body's output if the
+        let Ok(mut locked) = Body::begin(handle.into(), &schedule.options) else {
+            // The lease is lost, and no attempt has been recorded.
+            continue;
+        };
+        // Store the job's result outside `body`. `Body::run` discards the body's output if the
         // lease has just expired, but a successful run must still be recorded.
         let (mut counted, mut outcome) = (None, None);
         let lost = {
@@ -258,26 +260,27 @@ where
                 let caught = AssertUnwindSafe(running).catch_unwind().await;
                 outcome = Some(caught.unwrap_or_else(|_| Err("the job panicked".to_owned())));
             });
-            run_while_held(&mut handle, OnLost::Abort, body).await.err()
+            locked.run(body).await.err().and_then(|error| error.lost_reason())
         };
+        let mut hold = locked.into_hold();
         match (counted, outcome) {
-            (_, Some(Ok(()))) => schedule.record_success(attempt.tick_ms, handle).await,
+            (_, Some(Ok(()))) => schedule.record_success(attempt.tick_ms, hold).await,
             (_, outcome) if context.may_have_stopped_run(lost) => {
                 if let Some(Err(error)) = outcome {
                     attempt.error = storable(&error);
                     schedule.log_failure(&attempt);
                 }
                 (attempt.count, attempt.state) = (attempt.count - 1, AttemptState::Failed);
-                schedule.record_end(attempt, handle).await;
+                schedule.record_end(attempt, hold).await;
             }
-            (_, Some(Err(error))) => schedule.record_failure(attempt, handle, &error).await,
-            (Some(Ok(())), None) => schedule.record_failure(attempt, handle, "the lease was lost").await,
+            (_, Some(Err(error))) => schedule.record_failure(attempt, hold, &error).await,
+            (Some(Ok(())), None) => schedule.record_failure(attempt, hold, "the lease was lost").await,
             (Some(Err(LockError::Unavailable { reason, .. })), _) => {
-                drop(run::end(handle, Ok(())).await);
+                hold.release(None).await;
                 until_shutdown(&context, schedule.candidate.back_off(&reason)).await;
             }
             (Some(Err(error)), _) => return Err(error),
-            (None, _) => drop(run::end(handle, Ok(())).await),
+            (None, _) => drop(hold.release(None).await),
         }
     }
 }
@@ -472,7 +475,7 @@ impl Schedule {
         };
         if last.state == AttemptState::Running {
             if last.tick_ms == tick_ms && last.count >= self.max_attempts {
-                self.record_failure(last, Some(handle), INTERRUPTED).await;
+                self.record_failure(last, handle.into(), INTERRUPTED).await;
                 return Ok(Err(Wait::For(Duration::ZERO)));
             }
             INTERRUPTED.clone_into(&mut last.error);
@@ -618,29 +621,24 @@ impl Schedule {
     /// Writes a record, and then releases the lock, even if the write has failed. Both run in a
     /// background task, so that they go on if the job's future is dropped. Only the end of a
     /// shutdown cancels that task.
-    async fn write_and_release(
-        &self,
-        record: NewRecord,
-        timeout: Duration,
-        handle: Option<LeaseHandle>,
-    ) -> BackendResult<()> {
+    async fn write_and_release(&self, record: NewRecord, timeout: Duration, mut hold: Hold) -> BackendResult<()> {
         let write = self.write(record, timeout);
         let task = self.candidate.background.spawn(async move {
             let written = write.await;
-            drop(run::end(handle, Ok(())).await);
+            hold.release(None).await;
             written
         });
         unconstrained(task).await.unwrap_or(Ok(()))
     }
 
     /// If the write fails, [`read`](Self::read) repeats it.
-    async fn record_success(&mut self, tick_ms: u64, handle: Option<LeaseHandle>) {
+    async fn record_success(&mut self, tick_ms: u64, hold: Hold) {
         let context = self.candidate.context();
         let timeout = self.options.ttl.unwrap_or(context.default_ttl).max(REPLY_TIMEOUT);
         let record = self.new_record(RecordKind::Success, tick_ms, context.owner.to_string());
         self.success = Some((tick_ms, record.text.clone()));
         self.overdue.set(false);
-        if let Err(failure) = self.write_and_release(record, timeout, handle).await
+        if let Err(failure) = self.write_and_release(record, timeout, hold).await
             && let Some(suppressed) = context.warnings.admit(Warning::SuccessNotRecorded)
         {
             telemetry::success_not_recorded(&self.key, context.redact_keys, tick_ms, &failure.reason, suppressed);
@@ -648,7 +646,7 @@ impl Schedule {
     }
 
     /// Logs and records a failed run. The backoff before the retry starts now.
-    async fn record_failure(&mut self, mut attempt: Attempt, handle: Option<LeaseHandle>, error: &str) {
+    async fn record_failure(&mut self, mut attempt: Attempt, hold: Hold, error: &str) {
         attempt.state = AttemptState::Failed;
         attempt.error = storable(if error.is_empty() { "the job failed" } else { error });
         if attempt.count >= self.max_attempts {
@@ -657,14 +655,14 @@ impl Schedule {
         } else {
             self.log_failure(&attempt);
         }
-        self.record_end(attempt, handle).await;
+        self.record_end(attempt, hold).await;
     }
 
-    async fn record_end(&mut self, mut attempt: Attempt, handle: Option<LeaseHandle>) {
+    async fn record_end(&mut self, mut attempt: Attempt, hold: Hold) {
         attempt.number += 1;
         let record = attempt.record(self.retention_ms());
         // If the write fails, the next replica treats the run as interrupted.
-        drop(self.write_and_release(record, REPLY_TIMEOUT, handle).await);
+        drop(self.write_and_release(record, REPLY_TIMEOUT, hold).await);
         self.must_yield = true;
     }
 

@@ -13,7 +13,7 @@ tokio::task_local! {
     static CURRENT: Arc<Scope>;
 }
 
-pub(super) struct Scope {
+pub(crate) struct Scope {
     /// The scope of the enclosing shield, if shields are nested. Each `ShieldToken` is counted in
     /// its own scope and in all outer ones.
     outer: Option<Arc<Scope>>,
@@ -62,13 +62,11 @@ impl Scope {
 pub(crate) struct ShieldToken(Arc<Scope>);
 
 impl ShieldToken {
-    /// Creates a token, or `None` outside a shield.
-    pub(crate) fn current() -> Option<Self> {
-        let innermost = CURRENT.try_with(Arc::clone).ok()?;
+    pub(crate) fn new(innermost: &Arc<Scope>) -> Self {
         for scope in innermost.with_outer() {
             scope.tokens.fetch_add(1, Ordering::AcqRel);
         }
-        Some(Self(innermost))
+        Self(Arc::clone(innermost))
     }
 }
 
@@ -92,8 +90,6 @@ pub(crate) fn is_finished() -> bool {
         .unwrap_or(false)
 }
 
-/// Returns true if no shield lies between the running code and the body that has `token`.
-pub(crate) fn is_innermost(token: Option<&ShieldToken>) -> bool {
-    let is_same = |innermost: &Arc<Scope>| token.is_some_and(|token| Arc::ptr_eq(&token.0, innermost));
-    CURRENT.try_with(is_same).unwrap_or(true)
+pub(crate) fn current() -> Option<Arc<Scope>> {
+    CURRENT.try_with(Arc::clone).ok()
 }

@@ -77,8 +77,8 @@ impl Telemetry {
         self.emit(|subscriber| {
             warn!(
                 key = %subscriber.shown(key), function,
-                "a compensation was dropped before it could finish, because the surrounding body was stopped; check \
-                 what this function has left half done"
+                "a compensation was dropped before it could finish, because its caller or its worker was stopped; \
+                 check what this function has left half done"
             );
         });
     }

@@ -10,9 +10,9 @@ use crate::backend::postgres::json;
 use crate::backend::postgres::lock_requests::StoreResult;
 use crate::encoding::encode;
 use crate::error::LockError;
+use crate::hold::nesting::current;
 use crate::key::Key;
 use crate::lease::Lease;
-use crate::lease::reentrancy::current;
 use crate::once::record::PendingResult;
 
 /// Lets your PostgreSQL transaction commit only if no other holder has taken over the lock. A `Tie`
@@ -26,9 +26,9 @@ use crate::once::record::PendingResult;
 #[must_use = "a tie has no effect until you run `Tie::SQL` in the transaction"]
 pub struct Tie {
     value: String,
-    /// The lowest of the tied leases.
+    /// All leases of the call, also those that cannot be tied.
     pub(super) lease: Lease,
-    /// The tied leases from the bottom up, each with the fencing token in its row on the server.
+    /// The tied leases from the top down, each with the fencing token in its row on the server.
     rows: Vec<(Lease, u64)>,
 }
 
@@ -124,8 +124,8 @@ impl Tie {
         let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), method, reason);
         let Some((owner, pending)) = self.pending_result() else {
             return Err(invalid(
-                "the lock was acquired without `once`, so it cannot cache a result; add `once` to a lock in this \
-                 database, or commit without a result"
+                "a function without `once` of its own cannot cache a result; add `once` to one of \
+                 its locks in this database, or commit without a result"
                     .to_owned(),
             ));
         };
@@ -147,12 +147,11 @@ impl Tie {
         self.rows.iter().map(|(lease, _)| lease)
     }
 
-    /// Returns the lease with `once`. A re-entered one may have the caller's, which is older.
+    /// Returns the call's lease with `once`, if it is tied.
     pub(super) fn pending_result(&self) -> Option<(&Lease, &PendingResult)> {
-        let with_once = self
-            .leases()
-            .filter_map(|lease| Some((lease, &**lease.inner().result.get()?)));
-        with_once.max_by_key(|(lease, _)| lease.inner().granted_at)
+        self.lease
+            .pending_result()
+            .filter(|(lease, _)| self.leases().any(|tied| tied.is(lease)))
     }
 }
 
@@ -214,15 +213,20 @@ impl Lease {
     /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
         let tied = || {
-            self.stack()
+            self.parts()
+                .iter()
                 .filter(|lease| lease.inner().context.capabilities.has_transactions)
         };
-        let lease = tied().next().unwrap_or(self).clone();
-        lease.inner().context.capabilities.require_transactions(lease.key())?;
+        let main = tied().next_back().unwrap_or(self);
+        main.inner().context.capabilities.require_transactions(main.key())?;
         let rows: Vec<_> = tied()
             .map(|lease| (lease.clone(), lease.inner().begin_tie().get()))
             .collect();
-        let value = encode_rows(&rows, &lease, None);
-        Ok(Tie { value, lease, rows })
+        let value = encode_rows(&rows, main, None);
+        Ok(Tie {
+            value,
+            lease: self.clone(),
+            rows,
+        })
     }
 }

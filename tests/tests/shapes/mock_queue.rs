@@ -3,7 +3,7 @@
 
 #![allow(unreachable_pub, missing_docs)] // as in `mock_runtime`
 
-use crate::mock_runtime::__private::{Call, CallOptions};
+use crate::mock_runtime::__private::Call;
 use crate::mock_runtime::note;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -222,12 +222,9 @@ pub const fn returns_or_queues<R: Queueable>() -> ReturnsLater<R> {
 pub struct JobCall(Call);
 
 impl JobCall {
-    pub fn new(spec: &'static CallOptions, function: &'static Function) -> JobCall {
+    pub fn new(function: &'static Function) -> JobCall {
         CALLED.set(Some(function));
-        JobCall(Call::new(spec))
-    }
-    pub fn manager<M: ?Sized>(&mut self, manager: &M) {
-        self.0.manager(manager);
+        JobCall(Call::new())
     }
     pub async fn must_enqueue(&mut self) -> bool {
         self.0.request();

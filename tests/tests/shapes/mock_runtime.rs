@@ -185,9 +185,14 @@ pub mod __private {
         }
     }
 
+    pub type Attribute = Call;
+
     impl Call {
-        pub fn new(spec: &'static CallOptions) -> Call {
+        pub fn attribute(&mut self, spec: &'static CallOptions) -> &mut Attribute {
             SPECS.with_borrow_mut(|specs| specs.push(format!("{spec:?}")));
+            self
+        }
+        pub fn new() -> Call {
             Call {
                 locked: false,
                 is_lost: false,

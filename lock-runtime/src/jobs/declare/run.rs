@@ -17,12 +17,10 @@ use super::arguments::{Stored, Unreadable};
 use super::state::WorkerState;
 use crate::backend::BoxFuture;
 use crate::backend::jobs::JobResult;
+use crate::call::attribute::Attribute;
 use crate::error::{LockError, LostReason};
+use crate::hold::body::Body;
 use crate::jobs::ticket::Ticket;
-use crate::key::Key;
-use crate::lease::Lease;
-use crate::lease::handle::LeaseHandle;
-use crate::options::CallOptions;
 use crate::sync::Mutex;
 
 tokio::task_local! {
@@ -48,15 +46,15 @@ struct JobRunShared {
 pub(crate) trait Runner: Send + Sync {
     fn ticket(&self) -> Ticket;
 
-    /// Returns the job's lock once its body may start. The key that this call has `computed` is
-    /// only compared with the job's own.
-    fn acquire(&self, computed: Key, options: CallOptions) -> BoxFuture<'_, Result<LeaseHandle, RunReport>>;
+    /// Acquires the job's locks, and returns once its body may start. The key in `top` is only
+    /// compared with the job's own.
+    fn acquire<'a>(&'a self, top: &'a Attribute, lower: &'a mut [Attribute]) -> BoxFuture<'a, Result<Body, RunReport>>;
 
     /// Records that the body succeeded, so that the job counts as done even if its task is dropped.
     fn record_success(&self);
 
     /// Records that `retry_if` has refused the error of the body.
-    fn record_permanent_error(&self, lock: Lease) -> BoxFuture<'_, ()>;
+    fn record_permanent_error(&self) -> BoxFuture<'_, ()>;
 }
 
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use crate::call::annotated::CAPTURING;
+use crate::call::attribute::CAPTURING;
 use crate::error::LockError;
 use crate::jobs::declare::arguments::Arguments;
 use crate::jobs::declare::registry::Function;

@@ -9,11 +9,11 @@ use super::request::new_job;
 use crate::backend::jobs::NewJob;
 use crate::backend::postgres::{jobs, json};
 use crate::error::LockError;
+use crate::hold::nesting::current;
 use crate::jobs::declare::return_type::Queued;
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::lease::Lease;
-use crate::lease::reentrancy::current;
 use crate::manager::LockManager;
 
 /// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.

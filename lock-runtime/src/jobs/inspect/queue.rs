@@ -13,6 +13,7 @@ use crate::backend::jobs::{Cancellation, DeadJobAction, FindReply, JobCounts, Jo
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
 use crate::error::{LockError, Private, Reentry};
+use crate::hold::nesting;
 use crate::jobs::client::{JobClient, StoreRequest};
 use crate::jobs::declare::return_type::Queued;
 use crate::jobs::enqueue::captured_call::capture;
@@ -21,7 +22,6 @@ use crate::jobs::enqueue::request::enqueue;
 use crate::jobs::failure_reason::FailureReason;
 use crate::jobs::ticket::Ticket;
 use crate::jobs::waiting_slots;
-use crate::lease::reentrancy;
 use crate::manager::LockManager;
 
 /// The most dead letters that one request moves or deletes. A long script would block the server.
@@ -421,7 +421,7 @@ impl Queue {
 }
 
 fn is_held_here(client: &JobClient, key: &str) -> bool {
-    reentrancy::surrounding().iter().any(|lease| {
+    nesting::surrounding().iter().any(|lease| {
         let is_ours = Arc::ptr_eq(&lease.inner().context, &client.context);
         is_ours && lease.is_held() && lease.keys().iter().any(|held| held.as_str() == key)
     })

@@ -16,13 +16,13 @@ use super::turn::{Turn, with_jitter};
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
 use crate::error::{LockError, LostReason};
 use crate::error_text::{panic_message, storable};
+use crate::hold::ambient::WORKER;
 use crate::jobs::declare::payload::{Payload, Undecodable};
 use crate::jobs::declare::registry::Functions;
 use crate::jobs::declare::run::{JobRun, RunReport};
 use crate::jobs::declare::state::WorkerState;
 use crate::jobs::failure_reason::FailureReason;
 use crate::jobs::waiting_slots::{RUNNING_JOB, RunningJob, WaitingSlots};
-use crate::lease::reentrancy::WORKER;
 use crate::manager::LockManager;
 use crate::sync::Mutex;
 

@@ -12,14 +12,18 @@ use super::job_lease::JobLease;
 use super::slots::{Slot, Slots};
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
 use crate::backend::{BackendResult, BoxFuture};
+use crate::call::attribute::Attribute;
 use crate::error::{LockError, LostReason};
+use crate::hold::Hold;
+use crate::hold::body::Body;
 use crate::jobs::declare::run::{RunReport, Runner};
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
+use crate::lease::state::LeaseInner;
 use crate::manager::LockManager;
-use crate::options::{CallOptions, LeaseOptions, OnLost};
+use crate::options::{CallOptions, LeaseOptions, OnLost, StoppedBy};
 use crate::sync::Mutex;
 
 /// How long a job holds its lock idle while it waits for a slot.
@@ -39,8 +43,8 @@ pub(super) struct Turn {
     slots: Arc<Slots>,
     /// `None` while the job waits for its lock, and after its run.
     slot: Mutex<Option<Slot>>,
-    /// The lease of the job's lock and its options, once the body may start.
-    lock: OnceLock<(Lease, CallOptions)>,
+    /// The lease of the job's locks and what its loss does, once the body may start.
+    lock: OnceLock<(Lease, OnLost)>,
     /// True once the worker's grace period has ended.
     is_stopped: AtomicBool,
     /// True if a retry cannot help.
@@ -84,8 +88,27 @@ impl Turn {
         pending().await
     }
 
-    async fn begin(&self, computed: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
-        let (job, options) = (&self.job, options.for_job(self.job.age));
+    async fn begin(&self, top: &Attribute, lower: &mut [Attribute]) -> Result<Body, RunReport> {
+        let options = top.options.for_job(self.job.age);
+        let mut hold = Hold::from(self.acquire_top(top.only_key()?, options).await?);
+        for attribute in lower {
+            attribute.options.stopped_by = StoppedBy::Library;
+            attribute
+                .acquire_into(&mut hold)
+                .await
+                .map_err(|reason| match reason.into_error() {
+                    error if error.is_conflict() => RunReport::Ended(Err(error.to_string())),
+                    error => error.into(),
+                })?;
+        }
+        if let Some(lease) = hold.lease() {
+            self.lock.get_or_init(|| (lease.clone(), options.on_lost));
+        }
+        Ok(Body::begin(hold, &options)?)
+    }
+
+    async fn acquire_top(&self, computed: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
+        let job = &self.job;
         // The worker lacks the caller's context, such as a task-local tenant.
         let key = Key::from(&job.group);
         if computed != key {
@@ -121,7 +144,6 @@ impl Turn {
         if job.is_suspect {
             super::telemetry::repeated(&self.manager.0.context, job);
         }
-        self.lock.get_or_init(|| (lock.lease().clone(), options));
         Ok(lock)
     }
 
@@ -151,17 +173,17 @@ impl Turn {
     /// Stops the body. Returns true if the job's task must go on, to run its compensation.
     pub(super) fn stop(&self) -> bool {
         // A body that continues after a loss could answer it with `Ok`, which would end the job.
-        let Some((lock, options)) = self.lock.get().filter(|(_, options)| options.on_lost == OnLost::Abort) else {
+        let Some((lock, on_lost)) = self.lock.get().filter(|(_, on_lost)| on_lost.drops_body()) else {
             return false;
         };
         self.is_stopped.store(lock.is_held(), Ordering::Release);
-        lock.inner().stop();
-        options.compensates
+        lock.inners().for_each(LeaseInner::stop);
+        *on_lost == OnLost::Compensate
     }
 
     fn loss(&self) -> Option<LostReason> {
         let stopped = self.is_stopped.load(Ordering::Acquire).then_some(LostReason::Shutdown);
-        stopped.or_else(|| self.lock.get()?.0.inner().recorded_loss())
+        stopped.or_else(|| self.lock.get()?.0.inners().find_map(LeaseInner::recorded_loss))
     }
 
     /// Returns true if the end of a grace period may have stopped the body.
@@ -191,16 +213,17 @@ impl Runner for Turn {
         Ticket(self.job.id)
     }
 
-    fn acquire(&self, computed: Key, options: CallOptions) -> BoxFuture<'_, Result<LeaseHandle, RunReport>> {
-        Box::pin(self.begin(computed, options))
+    fn acquire<'a>(&'a self, top: &'a Attribute, lower: &'a mut [Attribute]) -> BoxFuture<'a, Result<Body, RunReport>> {
+        Box::pin(self.begin(top, lower))
     }
 
     fn record_success(&self) {
         self.lease.record_success();
     }
 
-    fn record_permanent_error(&self, lock: Lease) -> BoxFuture<'_, ()> {
+    fn record_permanent_error(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            let Some((lock, _)) = self.lock.get() else { return };
             // A lost lease is always retried. The body may have met the loss before any renewal, as
             // a refused fencing token or tie.
             // An outage ends, or it costs the lease.

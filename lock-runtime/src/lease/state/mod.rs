@@ -24,12 +24,11 @@ use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::commits::Commits;
-use crate::options::{LeaseOptions, StoppedBy};
+use crate::options::LeaseOptions;
 use crate::shield::scope::ShieldToken;
 use crate::sync::Mutex;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldMetrics;
-use crate::telemetry::stuck::LONG_BODY;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseState {
@@ -185,7 +184,6 @@ impl LeaseInner {
         telemetry: Telemetry,
     ) -> Self {
         let max_end = options.max_hold.map(|max| grant.granted_at.plus(max));
-        let long_at = (options.max_hold.is_none() && !options.is_leader).then(|| grant.granted_at.plus(LONG_BODY));
         let progress = Progress {
             state: LeaseState::Held,
             lost_key_index: 0,
@@ -194,7 +192,7 @@ impl LeaseInner {
             is_stopped: false,
             deadline: grant.deadline,
             max_end: max_end.unwrap_or(BootInstant::NEVER),
-            long_at: long_at.unwrap_or(BootInstant::NEVER),
+            long_at: BootInstant::NEVER,
             next_renewal: grant.next_renewal,
             is_renewing: false,
             ties: 0,
@@ -259,10 +257,6 @@ impl LeaseInner {
         drop(progress);
         self.signals().ended.notify_waiters();
         self.body_waker.wake();
-    }
-
-    pub(crate) fn allow_long_body(&self) {
-        self.progress.lock().long_at = BootInstant::NEVER;
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
@@ -333,28 +327,19 @@ impl LeaseInner {
         self.clock.now().since(self.granted_at)
     }
 
-    /// Returns a token that keeps the future of an enclosing `shield` running. Returns `None`
-    /// outside a shield, and for leaders, periodic jobs and job workers, whose bodies the library
-    /// cancels on purpose.
-    pub(crate) fn shield_token(&self) -> Option<ShieldToken> {
-        match self.options.stopped_by {
-            StoppedBy::Caller => ShieldToken::current(),
-            StoppedBy::Library => None,
-        }
-    }
-
-    /// If the call runs inside `shield`, keeps the shielded future running while this lease is
-    /// held.
-    pub(crate) fn enter_shield(&self) {
-        if let Some(token) = self.shield_token() {
+    /// Records that a body or a guard uses the lease from now on. The lease keeps `shield` while it
+    /// is held.
+    pub(crate) fn begin_use(&self, shield: Option<ShieldToken>) {
+        self.set_used(true);
+        if shield.is_some() {
             let mut progress = self.progress.lock();
             if progress.held.is_some() {
-                progress.shield = Some(token);
+                progress.shield = shield;
             }
         }
     }
 
-    pub(crate) fn is_used(&self) -> bool {
+    fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Acquire)
     }
 
@@ -426,8 +411,6 @@ impl LeaseInner {
         self.progress.lock().ties > 0
     }
 
-    /// Returns the lease's commits, to register one.
-    #[cfg(feature = "__sqlx")]
     pub(crate) fn commits_or_init(&self) -> &Commits {
         &self.signals().commits
     }

@@ -10,8 +10,20 @@ use crate::background::clock::BootInstant;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::context::warnings::FunctionWarning;
 use crate::error::LostReason;
+use crate::telemetry::stuck::LONG_BODY;
 
 impl LeaseInner {
+    /// Plans the warning for a body that begins at `now`, in case it hangs.
+    pub(crate) fn watch_for_long_body(&self, now: BootInstant) {
+        let mut progress = self.progress.lock();
+        progress.long_at = now.plus(LONG_BODY);
+        let is_next_event = progress.long_at < progress.next_renewal;
+        drop(progress);
+        if is_next_event {
+            self.reschedule();
+        }
+    }
+
     /// Warns once if the body has run for very long.
     pub(crate) fn report_long_body(&self, now: BootInstant) {
         let mut progress = self.progress.lock();
@@ -21,8 +33,7 @@ impl LeaseInner {
         progress.long_at = BootInstant::NEVER;
         drop(progress);
         let (context, function) = (&self.context, self.options.function);
-        let is_guard = context.guards.lock().contains(&self.claim.value.token);
-        if !is_guard && context.warnings.admit_for(FunctionWarning::LongBody, function, now) {
+        if context.warnings.admit_for(FunctionWarning::LongBody, function, now) {
             self.telemetry.long_body(self.key(), function);
         }
     }
@@ -68,12 +79,16 @@ impl LeaseInner {
     pub(crate) fn request_renewal(&self, now: BootInstant) -> watch::Receiver<Option<String>> {
         let replies = self.signals().renewals.subscribe();
         self.progress.lock().schedule_renewal(now);
+        self.reschedule();
+        replies
+    }
+
+    fn reschedule(&self) {
         if let Some((timer, key)) = self.timer.get()
             && let Some(timer) = timer.upgrade()
         {
             timer.update(std::iter::once_with(|| (*key, self.next_event())));
         }
-        replies
     }
 
     /// Returns how long to wait for a reply before retrying a renewal sent at `now`. The timeout is

@@ -17,7 +17,7 @@ use crate::backend::BoxFuture;
 use crate::error::LockError;
 #[cfg(feature = "queue")]
 use crate::jobs::{Enqueue, IntoJob, PreparedJob};
-use crate::lease::Lease;
+use crate::lease::state::LeaseInner;
 use crate::transaction::tie::Tie;
 
 /// The SQLSTATE codes for a missing schema and a missing function.
@@ -243,15 +243,9 @@ impl TiedTransaction {
     /// Runs the statement `last` and commits, in one round trip.
     async fn finish(self, last: String, result: Option<Box<RawValue>>) -> Result<(), Error> {
         let Self { mut transaction, tie } = self;
-        // These are dropped from the bottom up, so that the last poll after an upper lease's loss
-        // is not held up by a lower one.
-        let begin = |lease: &Lease| {
-            (
-                lease.inner().commits_or_init().begin(),
-                lease.inner().context.tasks.token(),
-            )
-        };
-        let tokens: Vec<_> = tie.leases().map(begin).collect();
+        // The loss of any lease must wait for this commit, also of one that is not tied.
+        let begin = |lease: &LeaseInner| (lease.commits_or_init().begin(), lease.context.tasks.token());
+        let tokens: Vec<_> = tie.lease.inners().map(begin).collect();
         let (reply, outcome) = oneshot::channel();
         let commit = async move {
             let outcome = execute(&mut transaction, last + "; COMMIT AND CHAIN").await;
@@ -259,10 +253,8 @@ impl TiedTransaction {
                 if let Some((value, (_, pending))) = result.zip(tie.pending_result()) {
                     pending.committed.get_or_init(|| value);
                 }
-                for lease in tie.leases() {
-                    lease.inner().end_tie();
-                    lease.inner().commits_or_init().succeed();
-                }
+                tie.leases().for_each(|lease| lease.inner().end_tie());
+                tie.lease.inners().for_each(|lease| lease.commits_or_init().succeed());
                 // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. Commit
                 // it, because a drop would show up as a rollback in the server's statistics.
                 spawn(transaction.commit());
@@ -271,7 +263,7 @@ impl TiedTransaction {
             drop(tokens);
             // Poll the body even if it no longer awaits this commit. Otherwise the success would
             // excuse a poll after a much later loss.
-            tie.leases().for_each(|lease| lease.inner().body_waker.wake());
+            tie.lease.inners().for_each(|lease| lease.body_waker.wake());
         };
         // Commit in a task, so that the reply is read even if the caller is dropped or not polled.
         match Handle::try_current() {

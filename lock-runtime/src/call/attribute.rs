@@ -1,0 +1,251 @@
+//! [`Attribute`]: the lock that one attribute asks for in one call.
+
+#[cfg(feature = "once")]
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
+use crate::error::LockError;
+use crate::hold::Hold;
+use crate::key::{Key, Keys};
+use crate::lease::handle::LeaseHandle;
+use crate::manager::LockManager;
+#[cfg(feature = "once")]
+use crate::once::record::{CachedValue, ResultSpec};
+use crate::options::{CallOptions, OnConflict};
+
+/// The keys, the manager and the options of one attribute. The generated code fills them in.
+pub struct Attribute {
+    pub(crate) options: CallOptions,
+    /// All keys but the last.
+    keys: Vec<Key>,
+    /// The key under construction. `None` if the option `keys` gave an empty list.
+    last_key: Option<Template>,
+    /// Why the keys cannot be locked.
+    invalid: Option<Box<LockError>>,
+    /// `None` means [`LockManager::current`]. The type is erased to save compile time.
+    manager: Option<Arc<dyn AnyManager>>,
+    #[cfg(feature = "once")]
+    pub(crate) once: Option<Box<ResultSpec>>,
+    /// The option `retry_delay`, if it is computed at run time.
+    #[cfg(feature = "queue")]
+    pub(crate) retry_delay: Option<Duration>,
+}
+
+/// Why a call does not run its body.
+pub(crate) enum NoBody {
+    Failed(LockError),
+    /// The lock of an attribute with `"skip"` is held, or a worker has returned the job.
+    Skipped,
+    #[cfg(feature = "once")]
+    Cached(CachedValue),
+}
+
+impl From<LockError> for Box<NoBody> {
+    fn from(error: LockError) -> Self {
+        Self::new(NoBody::Failed(error))
+    }
+}
+
+impl NoBody {
+    pub(crate) fn into_error(self) -> LockError {
+        match self {
+            Self::Failed(error) => error,
+            _ => out_of_order(),
+        }
+    }
+}
+
+/// The error for steps that the generated code never takes.
+pub(crate) fn out_of_order() -> LockError {
+    LockError::invalid_option(
+        None,
+        "key",
+        "the attribute has generated wrong code; please report this",
+    )
+}
+
+impl Attribute {
+    pub(super) fn new(options: &CallOptions) -> Self {
+        Self {
+            options: *options,
+            keys: Vec::new(),
+            last_key: Some(Template::new()),
+            invalid: None,
+            manager: None,
+            #[cfg(feature = "once")]
+            once: None,
+            #[cfg(feature = "queue")]
+            retry_delay: None,
+        }
+    }
+
+    /// Sets the key.
+    pub fn key(&mut self, key: Key) {
+        self.last_key = Some(Template(key));
+    }
+
+    /// Sets all keys. If `keys` is empty, the attribute locks nothing and needs no manager.
+    pub fn keys(&mut self, mut keys: Vec<Key>) {
+        self.last_key = keys.pop().map(Template);
+        self.keys = keys;
+    }
+
+    /// Appends a literal part of the key template, such as `:items` in `"order:<id>:items"`, to the
+    /// key.
+    pub fn text(&mut self, text: &str) {
+        self.last_key.get_or_insert_default().text(text);
+    }
+
+    /// Appends `text` and then the percent-encoded `value` to the key. It takes both, so that the
+    /// macro needs only one method call for a template such as `"order:<id>"`.
+    pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
+        if let Some(key) = &mut self.last_key {
+            key.part(text, value);
+        }
+    }
+
+    /// Finishes the current key and starts the next one.
+    pub fn next_key(&mut self) {
+        self.keys
+            .extend(self.last_key.replace(Template::new()).map(Template::key));
+    }
+
+    /// Makes the call fail if the key that was set last has a placeholder for one of `parameters`.
+    pub fn reject_template(&mut self, parameters: &[&str]) {
+        let error = self
+            .last_key
+            .as_ref()
+            .and_then(|key| template_error("key", &key.0, parameters));
+        self.invalid = self.invalid.take().or(error);
+    }
+
+    /// Like [`reject_template`](Self::reject_template), for all keys of the option `keys`.
+    pub fn reject_templates(&mut self, parameters: &[&str]) {
+        let error = self.all_keys().find_map(|key| template_error("keys", key, parameters));
+        self.invalid = error;
+    }
+
+    /// Sets the manager. The default is [`LockManager::current`].
+    pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
+        self.set_manager(manager.manager());
+    }
+
+    fn set_manager(&mut self, LockManager(inner): &LockManager) {
+        self.manager = Some(Arc::clone(inner) as _);
+    }
+
+    /// Sets an option to a duration that is computed at run time. `option` is the method of
+    /// [`CallOptions`] that sets it.
+    pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
+        self.options = option(self.options, value);
+    }
+
+    /// Sets the option `permits` to a value that is computed at run time.
+    pub fn permits(&mut self, permits: u32) {
+        self.options = self.options.permits(permits);
+    }
+
+    /// Sets the option `retry_delay` to a value that is computed at run time.
+    #[cfg(feature = "queue")]
+    pub fn retry_delay(&mut self, delay: Duration) {
+        self.retry_delay = Some(delay);
+    }
+
+    pub(crate) fn all_keys(&self) -> impl Iterator<Item = &Key> {
+        self.keys.iter().chain(self.last_key.as_ref().map(|key| &key.0))
+    }
+
+    /// Returns the key of an attribute that can have only one.
+    #[cfg(feature = "queue")]
+    pub(crate) fn only_key(&self) -> Result<Key, LockError> {
+        match &self.invalid {
+            Some(error) => Err(LockError::clone(error)),
+            None => self.all_keys().next().cloned().ok_or_else(out_of_order),
+        }
+    }
+
+    fn take_keys(&mut self) -> Result<Option<Keys>, LockError> {
+        if let Some(error) = self.invalid.take() {
+            return Err(*error);
+        }
+        if self.keys.is_empty() {
+            return Ok(self.last_key.take().map(|key| key.key().into()));
+        }
+        self.next_key();
+        Ok(Some(std::mem::take(&mut self.keys).into()))
+    }
+
+    /// Returns the manager that the attribute names.
+    pub(crate) fn named_manager(&self) -> Option<LockManager> {
+        self.manager.clone().map(AnyManager::manager)
+    }
+
+    pub(crate) fn find_manager(&self, key: &Key) -> Result<LockManager, LockError> {
+        #[cfg(feature = "queue")]
+        if CAPTURING.try_with(|()| ()).is_ok() {
+            let reason = "only a function with `on_conflict = \"queue\"` can be enqueued";
+            return Err(LockError::invalid_option(Some(key), "enqueue", reason));
+        }
+        match self.named_manager().or_else(LockManager::current) {
+            Some(manager) => Ok(manager),
+            None => {
+                key.check()?;
+                Err(LockError::NoManager { key: Some(key.clone()) })
+            }
+        }
+    }
+
+    /// Acquires the lock, and adds its lease to `hold`. If the call gets no body, this releases the
+    /// upper locks instead.
+    pub(crate) async fn acquire_into(&mut self, hold: &mut Hold) -> Result<(), Box<NoBody>> {
+        let handle = match hold.lease() {
+            None => self.acquire().await?,
+            // Boxed, so that a call with one attribute does not pay for its size.
+            Some(_) => Box::pin(self.acquire_below(hold)).await?,
+        };
+        handle.into_iter().for_each(|handle| hold.push(handle));
+        Ok(())
+    }
+
+    async fn acquire_below(&mut self, upper: &mut Hold) -> Result<Option<LeaseHandle>, Box<NoBody>> {
+        let (no_body, lost) = match upper.wait_for(self.acquire()).await {
+            Ok(Ok(handle)) => return Ok(handle),
+            Ok(Err(no_body)) => (no_body, None),
+            Err(error) => (error.clone().into(), error.lost_reason()),
+        };
+        upper.release(lost).await;
+        Err(no_body)
+    }
+
+    /// Returns `None` if there is nothing to lock.
+    async fn acquire(&mut self) -> Result<Option<LeaseHandle>, Box<NoBody>> {
+        let Some(keys) = self.take_keys()? else {
+            return Ok(None);
+        };
+        let (manager, skips) = (
+            self.find_manager(keys.first())?,
+            self.options.on_conflict == OnConflict::Skip,
+        );
+        let refused = |error: LockError| match error.is_conflict() && skips {
+            true => Box::new(NoBody::Skipped),
+            false => error.into(),
+        };
+        #[cfg(feature = "once")]
+        if let Some(spec) = self.once.take() {
+            return match manager.acquire_once(keys, self.options, spec).await.map_err(refused)? {
+                Continue(handle) => Ok(Some(handle)),
+                Break(cached) => Err(Box::new(NoBody::Cached(cached))),
+            };
+        }
+        manager.acquire(keys, &self.options).await.map(Some).map_err(refused)
+    }
+}
+
+#[cfg(feature = "queue")]
+tokio::task_local! {
+    /// Set while `enqueue` polls a future. If that is by mistake the future of a function without
+    /// `on_conflict = "queue"`, its body must not run.
+    pub(crate) static CAPTURING: ();
+}

@@ -1,0 +1,61 @@
+//! Warns of a compensation that cannot run, or cannot finish.
+
+use std::sync::Arc;
+
+use super::{Hold, Stage, ambient, nesting};
+use crate::context::warnings::FunctionWarning;
+use crate::lease::Lease;
+use crate::lease::state::LeaseInner;
+use crate::options::{Caller, OnLost, StoppedBy};
+use crate::shield::scope;
+
+/// A function's compensation, for as long as it may be needed.
+pub(super) struct Compensation {
+    lease: Lease,
+    function: &'static str,
+    stopped_by: StoppedBy,
+    surrounding: Vec<Lease>,
+}
+
+impl Compensation {
+    /// Call this before the body's first poll.
+    pub(super) fn new(lease: &Lease, function: &'static str, stopped_by: StoppedBy) -> Self {
+        let (inner, warning) = (lease.inner(), FunctionWarning::NestedCompensation);
+        if ambient::with_holds(|mut holds| holds.any(drops_without_compensation))
+            && inner.context.warnings.admit_for(warning, function, inner.clock.now())
+        {
+            inner.telemetry.nested_compensation(lease.key(), function);
+        }
+        Self {
+            lease: lease.clone(),
+            function,
+            stopped_by,
+            surrounding: nesting::surrounding(),
+        }
+    }
+
+    /// Warns that the call was dropped, unless its caller has merely given up.
+    pub(super) fn report_drop(&self) {
+        // A shutdown drops a leader's work at once, before it ends the lease.
+        let is_stopped = |lease: &LeaseInner| {
+            lease.looks_lost() || (lease.options.is_leader && lease.context.is_closed_to(Caller::Outside))
+        };
+        let mut leases = self.lease.inners().chain(self.surrounding.iter().map(Lease::inner));
+        let is_dropped_job = self.stopped_by == StoppedBy::Library && !std::thread::panicking();
+        if is_dropped_job || leases.any(is_stopped) {
+            self.lease
+                .inner()
+                .telemetry
+                .compensation_dropped(self.lease.key(), self.function);
+        }
+    }
+}
+
+/// Returns true if a loss in `hold` would drop the running code, and nothing would compensate.
+fn drops_without_compensation(hold: &Hold) -> bool {
+    let Stage::Body { on_lost, shield } = &hold.stage else {
+        return false;
+    };
+    let has_shield_between = shield.as_ref().map(Arc::as_ptr) != scope::current().as_ref().map(Arc::as_ptr);
+    *on_lost == OnLost::Abort && !has_shield_between && hold.own_leases().next().is_some()
+}

@@ -1,0 +1,164 @@
+//! [`Hold`]: the leases of one call. The call acquires them in order, runs one [`body`] under all
+//! of them, and releases them. A call with one attribute has a list of one.
+
+pub(crate) mod ambient;
+pub(crate) mod blocking;
+pub(crate) mod body;
+mod compensation;
+pub(crate) mod nesting;
+
+use std::future::{pending, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures_util::future::{FutureExt, OptionFuture, select_all};
+use tokio::task::unconstrained;
+
+use crate::backend::BoxFuture;
+use crate::error::{LockError, LostReason};
+use crate::lease::Lease;
+use crate::lease::handle::LeaseHandle;
+use crate::lease::state::LeaseInner;
+use crate::options::{Caller, OnLost, StoppedBy};
+use crate::shield::scope::Scope;
+
+/// The leases of one call. Dropping it releases them from the bottom up. A clone keeps them held.
+#[derive(Clone, Default)]
+pub(crate) struct Hold {
+    /// From the top attribute down.
+    handles: Vec<LeaseHandle>,
+    /// All of them as one lease. `None` if there are none.
+    lease: Option<Lease>,
+    stage: Stage,
+}
+
+#[derive(Clone, Default)]
+enum Stage {
+    /// The call is a waiter like any other, although it may have some of its locks.
+    #[default]
+    Acquiring,
+    Body {
+        on_lost: OnLost,
+        /// The innermost shield around the call.
+        shield: Option<Arc<Scope>>,
+    },
+}
+
+impl From<LeaseHandle> for Hold {
+    fn from(handle: LeaseHandle) -> Self {
+        Self {
+            lease: Some(handle.lease().clone()),
+            handles: vec![handle],
+            stage: Stage::Acquiring,
+        }
+    }
+}
+
+impl Hold {
+    /// Adds the lease of the next attribute.
+    pub(crate) fn push(&mut self, handle: LeaseHandle) {
+        let Some(upper) = &mut self.lease else {
+            return *self = handle.into();
+        };
+        *upper = upper.with_lower(handle.lease());
+        self.handles.push(handle);
+    }
+
+    pub(crate) fn lease(&self) -> Option<&Lease> {
+        self.lease.as_ref()
+    }
+
+    fn leases(&self) -> impl Iterator<Item = &LeaseInner> {
+        self.handles.iter().map(LeaseHandle::inner)
+    }
+
+    /// Returns the leases that this call has acquired itself, and has not released yet.
+    fn own_leases(&self) -> impl Iterator<Item = &Lease> {
+        self.handles
+            .iter()
+            .filter(|handle| handle.is_owner())
+            .map(LeaseHandle::lease)
+    }
+
+    fn drops_body_when_lost(&self) -> bool {
+        matches!(self.stage, Stage::Body { on_lost, .. } if on_lost.drops_body())
+    }
+
+    /// Waits for the next lock. The locks of the hold surround `acquire`, so they count for
+    /// re-entry and for deadlocks. The wait ends early if the call cannot keep one of them.
+    ///
+    /// The hold must not be empty.
+    pub(crate) async fn wait_for<F: Future>(&mut self, acquire: F) -> Result<F::Output, LockError> {
+        let interruptions = self
+            .handles
+            .iter()
+            .map(|handle| Box::pin(interruption(handle.lease().clone())));
+        let (mut interrupted, mut acquire) = (unconstrained(select_all(interruptions)), pin!(acquire));
+        poll_fn(|context| match interrupted.poll_unpin(context) {
+            Poll::Ready((error, ..)) => Poll::Ready(Err(error)),
+            Poll::Pending => self.enter(0, || acquire.as_mut().poll(context)).map(Ok),
+        })
+        .await
+    }
+
+    /// Calls `poll` as code that this call surrounds, in the spans of its leases from `first` on.
+    fn enter<T>(&mut self, first: usize, poll: impl FnOnce() -> T) -> T {
+        let with_span = |index: usize| Some((index, self.handles[index].inner().telemetry.span()?));
+        match (first..self.handles.len()).find_map(with_span) {
+            Some((index, span)) => span.in_scope(|| self.enter(index + 1, poll)),
+            None => ambient::enter_hold(self, poll),
+        }
+    }
+
+    /// Releases the leases from the bottom up. The future waits as long as the call must.
+    /// `lost` is the loss that has ended the call, if one has.
+    pub(crate) fn release(&mut self, lost: Option<LostReason>) -> OptionFuture<BoxFuture<'_, ()>> {
+        if lost == Some(LostReason::Expired) {
+            // The backend may be hanging.
+            self.release_in_background();
+        }
+        let mut handles = self.handles.iter_mut().rev();
+        let mut next_release = move || handles.find_map(LeaseHandle::end_call);
+        let Some(first) = next_release() else {
+            return None.into();
+        };
+        let all = async move {
+            first.await;
+            while let Some(release) = next_release() {
+                release.await;
+            }
+        };
+        Some(all.boxed()).into()
+    }
+
+    pub(crate) fn release_in_background(&mut self) {
+        self.handles.iter_mut().rev().for_each(|handle| drop(handle.release()));
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        while self.handles.pop().is_some() {}
+    }
+}
+
+/// Returns when a call that has `lease` must stop waiting for its other locks.
+async fn interruption(lease: Lease) -> LockError {
+    let (inner, context) = (lease.inner(), &lease.inner().context);
+    // The other locks may have another manager, which knows nothing of this one's shutdown.
+    let shutdown = async {
+        context.shutdown_started.cancelled().await;
+        if nesting::caller(context) != Caller::Outside {
+            pending::<()>().await;
+        }
+        if inner.options.stopped_by == StoppedBy::Caller {
+            context.record_refused_call();
+        }
+    };
+    tokio::select! {
+        biased;
+        () = shutdown => LockError::ShutDown { key: Some(lease.key().clone()) },
+        reason = lease.lost() => inner.lost_error(reason),
+    }
+}

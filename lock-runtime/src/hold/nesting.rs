@@ -1,0 +1,125 @@
+//! What the running code can learn about the locked calls that surround it.
+
+use std::sync::Arc;
+
+use super::ambient::{COMPENSATING, with_holds};
+use super::{Hold, Stage};
+use crate::context::ManagerContext;
+use crate::error::LockError;
+use crate::key::{Key, Keys};
+use crate::lease::Lease;
+use crate::lease::handle::LeaseHandle;
+use crate::options::{Caller, LockMode};
+
+/// Returns the lease of the innermost locked body that encloses the caller. That is the body of an
+/// annotated function or of [`run`](crate::LockRequest::run). If the function has several
+/// attributes, the lease covers all of them.
+///
+/// Returns `None` outside such a body. It also returns `None` in a task that the body has spawned
+/// and in a `compensate` function, because neither runs as part of the body's future.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let locks = lock_runtime::LockManager::in_memory();
+/// let inside = locks.lock("order:7").run(async { lock_runtime::current() }).await?;
+/// assert!(inside.is_some());
+/// assert!(lock_runtime::current().is_none());
+/// # Ok(())
+/// # }
+/// ```
+#[must_use]
+pub fn current() -> Option<Lease> {
+    with_holds(|mut holds| holds.find_map(Hold::lease).cloned())
+}
+
+impl Lease {
+    /// Returns an error if the lease is not valid any more. Use it with `?` before a step that
+    /// needs the lock. In the lease's own body, it also checks the leases of the enclosing bodies,
+    /// because their loss cannot cancel blocking code. It skips those with `on_lost = "continue"`.
+    ///
+    /// ```
+    /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {
+    /// # fn write_batch(_: u32) {}
+    /// for batch in 0..100 {
+    ///     lease.ensure_held()?;
+    ///     write_batch(batch);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Lost`] if the lease was lost or released, or if its leader, schedule or worker
+    /// has stopped.
+    pub fn ensure_held(&self) -> Result<(), LockError> {
+        self.parts().iter().try_for_each(Self::check)?;
+        let is_further_in = |hold: &&Hold| !hold.handles.iter().any(|handle| handle.lease().is(self));
+        with_holds(|holds| {
+            holds.skip_while(is_further_in).try_for_each(|hold| {
+                let stops_body = |handle: &&LeaseHandle| hold.drops_body_when_lost() || handle.inner().is_stopped();
+                hold.handles
+                    .iter()
+                    .filter(stops_body)
+                    .try_for_each(|handle| handle.lease().check())
+            })
+        })
+    }
+}
+
+/// Returns each lease of the surrounding calls once, from the newest to the oldest.
+pub(crate) fn surrounding() -> Vec<Lease> {
+    with_holds(|holds| {
+        let mut leases: Vec<Lease> = Vec::new();
+        for handle in holds.flat_map(|hold| hold.handles.iter().rev()) {
+            leases.retain(|reentered| !reentered.is(handle.lease()));
+            leases.push(handle.lease().clone());
+        }
+        leases
+    })
+}
+
+/// Returns what a call from here counts as, for the shutdown of the manager with this `context`.
+pub(crate) fn caller(context: &Arc<ManagerContext>) -> Caller {
+    if COMPENSATING.try_with(|()| ()).is_ok() {
+        return Caller::Compensation;
+    }
+    with_holds(|holds| {
+        let bodies = holds.filter(|hold| matches!(hold.stage, Stage::Body { .. }));
+        let own = bodies
+            .flat_map(Hold::leases)
+            .filter(|lease| Arc::ptr_eq(&lease.context, context));
+        own.map(|lease| lease.options.body).fold(Caller::Outside, Caller::max)
+    })
+}
+
+/// An enclosing body's lease on a lock that the nested call wants.
+pub(crate) enum SurroundingLease {
+    /// The lease holds everything that the call wants, so the call can re-enter it.
+    Covers(LeaseHandle),
+    /// The lease holds the lock with this key, but the nested call also needs other locks, or needs
+    /// this lock in an incompatible mode. If the call waited, it would deadlock with its enclosing
+    /// body.
+    Overlaps(Key),
+}
+
+/// Finds the innermost enclosing lease that holds one of `keys`, ignoring the leases of other
+/// managers.
+pub(crate) fn find_held(context: &Arc<ManagerContext>, keys: &Keys, mode: LockMode) -> Option<SurroundingLease> {
+    let compare = |handle: &LeaseHandle| {
+        let held = &Some(handle.inner())
+            .filter(|lease| Arc::ptr_eq(&lease.context, context))?
+            .claim;
+        let key = keys.all().iter().find(|key| held.keys.contain(key.name()))?;
+        let is_enough = held.value.mode == LockMode::Exclusive || held.value.mode.is_compatible(mode);
+        Some(
+            if is_enough && keys.all().iter().all(|key| held.keys.contain(key.name())) {
+                SurroundingLease::Covers(handle.reenter(mode))
+            } else {
+                SurroundingLease::Overlaps(key.clone())
+            },
+        )
+    };
+    with_holds(|mut holds| holds.find_map(|hold| hold.handles.iter().rev().find_map(compare)))
+}

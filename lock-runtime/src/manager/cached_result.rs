@@ -1,0 +1,68 @@
+//! The acquire of a call with `once`, which may find a cached result instead of the lock.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use super::LockManager;
+use crate::acquire::Acquisition;
+use crate::backend::BoxFuture;
+use crate::error::{LockError, Private, Reentry};
+use crate::key::{Key, Keys};
+use crate::lease::handle::LeaseHandle;
+use crate::once::record::{CachedValue, PendingResult, ResultSpec};
+use crate::options::{CallOptions, MAX_DURATION};
+
+impl LockManager {
+    /// Returns the cached result, or acquires the lock for a body whose result is to be cached.
+    ///
+    /// The future is boxed, because an `async fn` would be compiled in each crate that awaits it.
+    pub(crate) fn acquire_once(
+        &self,
+        mut keys: Keys,
+        mut options: CallOptions,
+        spec: Box<ResultSpec>,
+    ) -> BoxFuture<'_, Result<ControlFlow<CachedValue, LeaseHandle>, LockError>> {
+        Box::pin(async move {
+            let key = keys.first().clone();
+            check_once(&key, &spec)?;
+            self.0.context.capabilities.results(&key)?;
+            // `once` allows `permits = 1`, but its body must run alone.
+            let wants_permit = options.permits.take().is_some();
+            let Continue(mut resolved) = self.resolve(&mut keys, &options)? else {
+                return Err(LockError::Reentered {
+                    key,
+                    by: Private(Reentry::Call),
+                });
+            };
+            (resolved.accepts_result, resolved.wants_permit) = (true, wants_permit);
+            let clock = self.0.acquirer(&key)?.clock();
+            let started = clock.now();
+            match self.0.acquire(&keys, &resolved, options.on_conflict, None).await? {
+                Acquisition::Lease(handle) => {
+                    handle
+                        .inner()
+                        .result
+                        .get_or_init(|| Box::new(PendingResult::new(*spec)));
+                    Ok(Continue(handle))
+                }
+                Acquisition::Cached(record) => {
+                    let waited = clock.now().since(started);
+                    resolved.lease.metrics.not_acquired("cached", waited);
+                    spec.read(&key, &record).map(Break)
+                }
+            }
+        })
+    }
+}
+
+fn check_once(key: &Key, spec: &ResultSpec) -> Result<(), LockError> {
+    if let Some(Err(error)) = &spec.fingerprint {
+        let reason = format!("the value cannot be serialized ({error}); pass one that can");
+        return Err(LockError::invalid_option(Some(key), "fingerprint", reason));
+    }
+    let result_ttl = spec.ttl;
+    if result_ttl.is_zero() || result_ttl > MAX_DURATION {
+        let reason = format!("must be greater than zero and at most 100 years, but is {result_ttl:?}");
+        return Err(LockError::invalid_option(Some(key), "once", reason));
+    }
+    Ok(())
+}
