@@ -36,8 +36,11 @@ pub struct Attribute {
 /// Why a call does not run its body.
 pub(crate) enum NoBody {
     Failed(LockError),
-    /// The lock of an attribute with `"skip"` is held, or a worker has returned the job.
+    /// The lock of an attribute with `"skip"` is held.
     Skipped,
+    /// The worker returns the job to the queue.
+    #[cfg(feature = "queue")]
+    JobReturned,
     #[cfg(feature = "once")]
     Cached(CachedValue),
 }

@@ -51,6 +51,8 @@ pub(crate) enum FunctionWarning {
     NestedCompensation,
     #[cfg(feature = "queue")]
     AllSlotsWait,
+    #[cfg(feature = "queue")]
+    LowerLockBusy,
 }
 
 #[derive(Default)]

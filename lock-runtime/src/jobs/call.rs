@@ -60,7 +60,7 @@ impl JobCall {
                     job.set_report(report);
                     // The worker ignores this output.
                     self.ticket = Some(job.runner().ticket());
-                    Box::new(NoBody::Skipped)
+                    Box::new(NoBody::JobReturned)
                 }),
                 (Some((top, lower)), None) => match acquire_directly(top, lower).await.transpose() {
                     Some(acquired) => acquired,

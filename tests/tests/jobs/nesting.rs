@@ -1,6 +1,6 @@
 //! Jobs that need a second lock, or wait for other jobs.
 
-use lock_runtime::jobs::Outcome;
+use lock_runtime::jobs::{JobState, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, each_backend, eventually};
@@ -38,16 +38,73 @@ async fn semaphore_below_queue_limits_jobs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_lower_wait_uses_attempt() {
-    let traces = Traces::default();
+async fn backlog_behind_semaphore_runs_without_using_attempts() {
+    #[distributed_lock(key = "export:<id>", on_conflict = "queue", attempts = 1)]
+    #[distributed_lock(key = "exports", permits = 2, on_conflict = "retry")]
+    async fn export(id: u64) -> Result<(), LockError> {
+        sleep(ms(120_000)).await;
+        Ok(())
+    }
+    let traces = Traces::with_filter(|it| it.target() == "lock_runtime::lower_lock");
     let _subscriber = tracing::subscriber::set_default(traces.clone());
     let locks = LockManager::in_memory();
-    let (shop, _courier) = (Shop::new(&locks), hold_key(&locks, "courier").await);
-    let ticket = locks.queue().enqueue(limited(&shop, 7)).await.unwrap();
-    let _worker = shop.work(&locks);
-    sleep(ms(300_000)).await;
-    assert_eq!(until_dead(&locks, ticket).await.attempts_made(), 2);
-    assert!(shop.started().is_empty() && traces.warnings("long_wait").is_empty());
+    for id in 0..100 {
+        locks.queue().enqueue(export(id)).await.unwrap();
+    }
+    let workers = (0..4).map(|_| locks.worker().concurrency(4).run_until_idle());
+    let reports = futures_util::future::try_join_all(workers).await.unwrap();
+    assert_eq!(reports.iter().map(|report| report.done()).sum::<usize>(), 100);
+    assert!(reports.iter().all(|report| report.failures().is_empty()));
+    // The backlog takes 100 minutes.
+    let warnings = traces.warnings("lock_runtime::lower_lock=off");
+    assert!((1..=100).contains(&warnings.len()), "{}", warnings.len());
+    assert_eq!(warnings[0].fields.get("key"), "exports");
+}
+
+#[tokio::test]
+async fn lower_wait_is_running_and_ends_with_its_worker() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let other = fixture.another_manager();
+        let (order, _courier) = (hold_key(other, "order:7").await, hold_key(other, "courier").await);
+        let ticket = locks.queue().enqueue(limited(&shop, 7)).await.unwrap();
+        let worker = WorkerTask::start(shop.worker(locks).grace(ms(600_000)));
+        lock_tests::until_waited_for(other, "order:7").await;
+        drop(order);
+        lock_tests::until_waited_for(other, "courier").await;
+        assert_eq!(get_job(locks, ticket).await.state(), JobState::Running);
+
+        promptly("the worker stops", worker.stop()).await;
+        let job = get_job(locks, ticket).await;
+        assert_eq!(
+            (job.state(), job.attempts_made(), job.last_error()),
+            (JobState::Due, 0, None)
+        );
+        lock_tests::common::free_soon(other, "order:7").await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_until_idle_waits_for_lower_lock_of_job_that_has_failed_before() {
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    locks.queue().enqueue(loses_lower_lock(&shop, &locks)).await.unwrap();
+    let run = async || shop.worker(&locks).state(locks.clone()).run_until_idle().await.unwrap();
+    assert_eq!(run().await.failures().len(), 1);
+    lock_tests::spawn(locks.lock("lower").run(sleep(ms(200_000))));
+    sleep(ms(10_000)).await;
+    assert_eq!(run().await.failures().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_whose_lower_manager_is_shut_down_says_so() {
+    let (locks, closed) = (LockManager::in_memory(), LockManager::in_memory());
+    let shop = Shop::new(&locks);
+    closed.shutdown(ms(0)).await;
+    locks.queue().enqueue(loses_lower_lock(&shop, &closed)).await.unwrap();
+    let report = shop.worker(&locks).state(closed).run_until_idle().await.unwrap();
+    assert!(report.failures()[0].error().contains("shut"), "{report:?}");
 }
 
 #[distributed_lock(key = "upper", on_conflict = "queue", attempts = 2, retry_if = |_| false, manager = shop)]

@@ -14,7 +14,7 @@ use super::report::Recorder;
 use super::telemetry;
 use super::turn::{Turn, with_jitter};
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
-use crate::error::{LockError, LostReason};
+use crate::error::LockError;
 use crate::error_text::{panic_message, storable};
 use crate::hold::ambient::WORKER;
 use crate::jobs::declare::payload::{Payload, Undecodable};
@@ -71,6 +71,14 @@ impl WorkerContext {
         if let Some(report) = &mut *self.report.lock() {
             report.record_not_run(id, key, payload, error);
         }
+    }
+
+    /// Returns true if this worker has last returned the job only to let it take another turn.
+    pub(super) fn has_postponed(&self, id: Uuid) -> bool {
+        self.report
+            .lock()
+            .as_ref()
+            .is_some_and(|report| report.postponed.contains(&id))
     }
 
     fn report_unsupported(&self, function: &str, job: &LeasedJob, reason: &str) {
@@ -139,7 +147,7 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
     };
     let running = RUNNING_JOB.scope(running_job, job_run.within((function.run)(job_run.clone())));
     let result = match AssertUnwindSafe(running).catch_unwind().await {
-        Ok(()) => JobResult::of(job_run.take_report(), context, path, job),
+        Ok(()) => JobResult::of(job_run.take_report(), context, path, turn),
         Err(panic) => JobResult::again(
             FailureReason::Panicked,
             job,
@@ -196,7 +204,8 @@ impl JobResult {
         }
     }
 
-    fn of(report: Option<RunReport>, context: &WorkerContext, function: &str, job: &LeasedJob) -> Self {
+    fn of(report: Option<RunReport>, context: &WorkerContext, function: &str, turn: &Turn) -> Self {
+        let job = &turn.job;
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::Done,
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
@@ -211,6 +220,7 @@ impl JobResult {
                 Self::unsupported(unreadable.cause, &unreadable.reason)
             }
             Some(RunReport::Returned(result)) => result,
+            Some(RunReport::Refused(_)) if turn.is_worker_stopping() => Self::HandedBack,
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             Some(RunReport::Lost(reason)) => Self::again(
                 FailureReason::Exhausted,
@@ -223,11 +233,6 @@ impl JobResult {
 
     fn refused(error: &LockError, job: &LeasedJob) -> Self {
         match error {
-            LockError::ShutDown { .. }
-            | LockError::Lost {
-                reason: LostReason::Shutdown,
-                ..
-            } => Self::HandedBack,
             error if error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
             // Postpone the job until it is `MAX_UNSUPPORTED_TIME` old: a worker with another
             // version or configuration may accept the option.

@@ -49,7 +49,7 @@ async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<b
                 break;
             }
             for job in page {
-                let is_retry = state == JobState::Retrying && has_failed(&job);
+                let is_retry = state == JobState::Retrying && has_failed(&job) && !context.has_postponed(job.id);
                 match context.check(&job.payload) {
                     Ok(()) if !is_retry && !blocked_keys.contains(&job.group) => return Ok(false),
                     Err(reason) if matches!(state, JobState::Unsupported | JobState::Due) => {

@@ -1,6 +1,6 @@
 //! [`Report`]: what `run_until_idle` has done.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use uuid::Uuid;
@@ -40,11 +40,14 @@ pub(super) struct Recorder {
     report: Report,
     /// The jobs that the worker could not run so far.
     not_run: BTreeMap<Uuid, Failure>,
+    /// The jobs whose last turn ended without an error. The server may still have an earlier one.
+    pub(super) postponed: BTreeSet<Uuid>,
 }
 
 impl Recorder {
     pub(super) fn record(&mut self, job: &LeasedJob, result: &JobResult) {
         self.not_run.remove(&job.id);
+        self.postponed.remove(&job.id);
         match result {
             JobResult::Done => self.report.done += 1,
             JobResult::Retry { error, .. } | JobResult::Dead { error, .. } => {
@@ -55,7 +58,8 @@ impl Recorder {
             JobResult::Postponed { error: Some(error), .. } | JobResult::Unsupported { error, .. } => {
                 self.record_not_run(job.id, &job.group, &job.payload, error);
             }
-            JobResult::Postponed { error: None, .. } | JobResult::HandedBack | JobResult::NoSlot => {}
+            JobResult::Postponed { error: None, .. } => drop(self.postponed.insert(job.id)),
+            JobResult::HandedBack | JobResult::NoSlot => {}
         }
     }
 

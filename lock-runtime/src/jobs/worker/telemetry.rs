@@ -7,8 +7,9 @@ use tracing::{Span, debug, error, warn, warn_span};
 use uuid::Uuid;
 
 use crate::backend::jobs::{DeadJob, JobResult, LeasedJob, SettleReply};
+use crate::background::clock::Clock;
 use crate::context::ManagerContext;
-use crate::context::warnings::Warning;
+use crate::context::warnings::{FunctionWarning, Warning};
 use crate::duration::millis;
 use crate::jobs::declare::payload::Payload;
 use crate::key::Key;
@@ -205,6 +206,21 @@ pub(super) fn repeated(context: &ManagerContext, job: &LeasedJob) {
             job,
             suppressed,
             "the job runs again, because a worker has stopped without its result"
+        );
+    }
+}
+
+pub(super) fn lower_lock_busy(context: &ManagerContext, job: &LeasedJob, key: &Key, function: &'static str) {
+    const TARGET: &str = "lock_runtime::lower_lock";
+    if context
+        .warnings
+        .admit_for(FunctionWarning::LowerLockBusy, function, Clock::for_caller().now())
+    {
+        let (job_key, redact) = (Key::from(&job.group), context.redact_keys);
+        warn!(
+            target: TARGET, function, ticket = %job.id, key = %shown(key, redact), job_key = %shown(&job_key, redact),
+            "a job did not get the lock of a lower attribute in time, and will try again without using an attempt; \
+             `distributed-lock show KEY` names the holder. If this is intended, add `{TARGET}=off` to the log filter"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! [`Turn`]: takes a leased job to the start of its body, for which it needs its lock and a slot.
+//! [`Turn`]: takes a leased job to the start of its body, for which it needs its locks and a slot.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -23,7 +23,7 @@ use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
 use crate::manager::LockManager;
-use crate::options::{CallOptions, LeaseOptions, OnLost, StoppedBy};
+use crate::options::{CallOptions, Caller, LeaseOptions, OnLost, StoppedBy};
 use crate::sync::Mutex;
 
 /// How long a job holds its lock idle while it waits for a slot.
@@ -89,25 +89,46 @@ impl Turn {
     }
 
     async fn begin(&self, top: &Attribute, lower: &mut [Attribute]) -> Result<Body, RunReport> {
-        let options = top.options.for_job(self.job.age);
-        let mut hold = Hold::from(self.acquire_top(top.only_key()?, options).await?);
-        for attribute in lower {
-            attribute.options.stopped_by = StoppedBy::Library;
-            attribute
-                .acquire_into(&mut hold)
-                .await
-                .map_err(|reason| match reason.into_error() {
-                    error if error.is_conflict() => RunReport::Ended(Err(error.to_string())),
-                    error => error.into(),
-                })?;
+        let (job, options) = (&self.job, top.options.for_job(self.job.age));
+        let (lock, is_parked) = self.acquire_top(top.only_key()?, options).await?;
+        let (slot_timeout, mut hold) = (slot_timeout(&lock.inner().options), Hold::from(lock));
+        let has_lower = !lower.is_empty();
+        let rest = async {
+            self.acquire_slot(slot_timeout).await?;
+            // The job waits for its lower locks in its slot, so it counts as running. But after a
+            // suspect job's start, the death of its worker would use an attempt.
+            if is_parked && has_lower && !job.is_suspect {
+                self.confirm_start().await?;
+            }
+            for attribute in lower {
+                self.acquire_lower(attribute, &mut hold).await?;
+            }
+            // The job lease must be valid while the lock is held. Otherwise the job may have been
+            // cancelled, or another worker may have run it and its successor.
+            let may_be_gone = is_parked || !self.lease.is_fresh();
+            // The server must also learn of a start that uses an attempt, or that ends coalescing.
+            if may_be_gone || job.is_suspect || job.coalesces {
+                self.confirm_start().await?;
+            }
+            // Before the check, so that a worker that stops later finds the lease.
+            if let Some(lease) = hold.lease() {
+                self.lock.get_or_init(|| (lease.clone(), options.on_lost));
+            }
+            if self.is_worker_stopping() {
+                Err(self.returned())
+            } else {
+                Ok(())
+            }
+        };
+        rest.await.inspect_err(|_| hold.release_in_background())?;
+        if job.is_suspect {
+            super::telemetry::repeated(&self.manager.0.context, job);
         }
-        if let Some(lease) = hold.lease() {
-            self.lock.get_or_init(|| (lease.clone(), options.on_lost));
-        }
-        Ok(Body::begin(hold, &options)?)
+        Body::begin(hold, &options).map_err(|lost| if has_lower { self.returned() } else { lost.into() })
     }
 
-    async fn acquire_top(&self, computed: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
+    /// Also returns whether the job was parked.
+    async fn acquire_top(&self, computed: Key, options: CallOptions) -> Result<(LeaseHandle, bool), RunReport> {
         let job = &self.job;
         // The worker lacks the caller's context, such as a task-local tenant.
         let key = Key::from(&job.group);
@@ -121,30 +142,55 @@ impl Turn {
             tried = self.manager.acquire(key.clone(), &at_once) => tried,
             never = self.free_slot_after(FIRST_TRY_TIMEOUT) => match never {},
         };
-        let (mut lock, is_parked) = match first_try {
-            Err(error) if error.is_conflict() => (self.wait_for_lock(key, options).await?, true),
-            acquired => (acquired?, false),
-        };
+        match first_try {
+            Err(error) if error.is_conflict() => Ok((self.wait_for_lock(key, options).await?, true)),
+            acquired => Ok((acquired?, false)),
+        }
+    }
+
+    async fn acquire_slot(&self, limit: Duration) -> Result<(), RunReport> {
         if !self.has_slot() {
-            let slot = timeout(slot_timeout(&lock.inner().options), self.slots.acquire(job)).await;
-            let Some(slot) = slot.ok().flatten().filter(|_| !self.lease.is_worker_stopping()) else {
-                drop(lock.release());
-                return Err(RunReport::Returned(JobResult::NoSlot));
-            };
-            *self.slot.lock() = Some(slot);
+            let slot = timeout(limit, self.slots.acquire(&self.job)).await.ok().flatten();
+            *self.slot.lock() = Some(slot.ok_or(RunReport::Returned(JobResult::NoSlot))?);
         }
-        // The job lease must be valid while the lock is held. Otherwise the job may have been
-        // cancelled, or another worker may have run it and its successor.
-        let may_be_gone = is_parked || !self.lease.is_fresh();
-        // The server must also learn of a start that counts as an attempt, or that ends coalescing.
-        if (may_be_gone || job.is_suspect || job.coalesces) && !self.lease.start().await? {
-            drop(lock.release());
-            return Err(self.returned());
+        Ok(())
+    }
+
+    /// A wait that ends without the lock is no failure of the job, which takes another turn later.
+    async fn acquire_lower(&self, attribute: &mut Attribute, hold: &mut Hold) -> Result<(), RunReport> {
+        let Some(first_key) = attribute.all_keys().next().cloned() else {
+            return Ok(());
+        };
+        attribute.options.stopped_by = StoppedBy::Library;
+        let acquired = self.lease.until_recalled(attribute.acquire_into(hold)).await;
+        let Err(reason) = acquired.ok_or_else(|| self.returned())? else {
+            return Ok(());
+        };
+        let busy = match reason.into_error() {
+            _ if self.is_worker_stopping() => return Err(self.returned()),
+            LockError::Conflict { key, .. } => key,
+            LockError::Lost { .. } => first_key,
+            error => return Err(error.into()),
+        };
+        super::telemetry::lower_lock_busy(
+            &self.manager.0.context,
+            &self.job,
+            &busy,
+            attribute.options.site.function,
+        );
+        Err(self.returned())
+    }
+
+    async fn confirm_start(&self) -> Result<(), RunReport> {
+        if self.lease.start().await? {
+            Ok(())
+        } else {
+            Err(self.returned())
         }
-        if job.is_suspect {
-            super::telemetry::repeated(&self.manager.0.context, job);
-        }
-        Ok(lock)
+    }
+
+    pub(super) fn is_worker_stopping(&self) -> bool {
+        self.lease.is_worker_stopping() || self.manager.0.context.is_closed_to(Caller::Outside)
     }
 
     /// Parks the job, and waits as a call with `"retry"` does.
@@ -163,7 +209,7 @@ impl Turn {
     }
 
     fn returned(&self) -> RunReport {
-        if self.lease.is_worker_stopping() {
+        if self.is_worker_stopping() {
             return RunReport::Returned(JobResult::HandedBack);
         }
         let delay = with_jitter((self.job.age / 4).clamp(RETURN_DELAY.0, RETURN_DELAY.1));
