@@ -377,8 +377,11 @@ impl Lease {
     ///
     /// Cancel safe.
     pub async fn ended(&self) {
-        let ended = self.next_end();
-        if self.is_held() {
+        loop {
+            let ended = self.next_end();
+            if !self.is_held() {
+                return;
+            }
             ended.await;
         }
     }
@@ -421,7 +424,7 @@ impl fmt::Debug for Lease {
         f.debug_struct("Lease")
             .field("key", self.inner().key())
             .field("fence", &self.inner().fence)
-            .field("state", &self.inner().visible_state())
+            .field("state", &self.inner().state())
             .finish_non_exhaustive()
     }
 }

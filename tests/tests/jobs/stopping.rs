@@ -226,23 +226,55 @@ async fn end_of_grace_runs_compensation_and_returns_job() {
     }
 }
 
-#[distributed_lock(key = "order:7", on_conflict = "queue", manager = shop)]
-async fn work_while_held(#[state] shop: &Shop) -> Result<(), ShopError> {
+/// Blocks its thread until the worker has stopped. If it `watches` its lease, it returns early.
+async fn block(shop: &Shop, watches: bool) -> Result<(), ShopError> {
     shop.perform(7, "first part", &Action::Succeed).await?;
     let lease = lock_runtime::current().unwrap();
-    tokio::task::block_in_place(|| {
-        lock_tests::eventually_blocking("the stop", lock_tests::TIMEOUT, || !lease.is_held())
-    });
+    let is_over = || {
+        if watches {
+            !lease.is_held()
+        } else {
+            shop.runs("the worker has stopped") > 0
+        }
+    };
+    tokio::task::block_in_place(|| lock_tests::eventually_blocking("the stop", lock_tests::TIMEOUT, is_over));
     Ok(())
 }
 
+#[distributed_lock(key = "order:7", on_conflict = "queue", compensate = refund(shop, Action::Succeed), manager = shop)]
+async fn blocks(#[state] shop: &Shop, watches: bool) -> Result<(), ShopError> {
+    block(shop, watches).await
+}
+
+#[distributed_lock(key = "order:7", on_conflict = "queue", on_lost = "continue", manager = shop)]
+async fn blocks_and_continues(#[state] shop: &Shop, watches: bool) -> Result<(), ShopError> {
+    block(shop, watches).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn job_that_returns_early_at_end_of_grace_is_not_done() {
-    let locks = LockManager::in_memory();
-    let shop = Shop::new(&locks);
-    let ticket = locks.queue().enqueue(work_while_held(&shop)).await.unwrap();
-    let worker = WorkerTask::start(shop.worker(&locks).grace(ms(100)));
-    shop.until_started(1).await;
-    worker.stop().await;
-    until_returned(&locks, ticket).await;
+async fn job_that_blocks_past_grace_is_done_unless_it_has_seen_its_stop() {
+    let case = async |(continues, watches)| {
+        let locks = LockManager::in_memory();
+        let shop = Shop::new(&locks);
+        let ticket = match continues {
+            true => locks
+                .queue()
+                .enqueue(blocks_and_continues(&shop, watches))
+                .await
+                .unwrap(),
+            false => locks.queue().enqueue(blocks(&shop, watches)).await.unwrap(),
+        };
+        let worker = WorkerTask::start(shop.worker(&locks).grace(ms(100)));
+        shop.until_started(1).await;
+        worker.request_stop().await.unwrap().unwrap();
+        shop.perform(9, "the worker has stopped", &Action::Succeed)
+            .await
+            .unwrap();
+        match watches {
+            true => until_returned(&locks, ticket).await,
+            false => until_done(&locks, ticket).await,
+        }
+        assert_eq!(shop.runs("refund") > 0, watches && !continues);
+    };
+    futures_util::future::join_all([(false, false), (false, true), (true, false), (true, true)].map(case)).await;
 }

@@ -218,8 +218,7 @@ impl Turn {
 
     /// Stops the body. Returns true if the job's task must go on, to run its compensation.
     pub(super) fn stop(&self) -> bool {
-        // A body that continues after a loss could answer it with `Ok`, which would end the job.
-        let Some((lock, on_lost)) = self.lock.get().filter(|(_, on_lost)| on_lost.drops_body()) else {
+        let Some((lock, on_lost)) = self.lock.get() else {
             return false;
         };
         self.is_stopped.store(lock.is_held(), Ordering::Release);
@@ -264,7 +263,12 @@ impl Runner for Turn {
     }
 
     fn record_success(&self) {
-        self.lease.record_success();
+        // The output of a body with `"continue"` stands, but it may only be its answer to the stop.
+        let has_given_up =
+            |(lock, on_lost): &(Lease, OnLost)| !on_lost.drops_body() && lock.inners().any(LeaseInner::is_stop_noticed);
+        if !self.lock.get().is_some_and(has_given_up) {
+            self.lease.record_success();
+        }
     }
 
     fn record_permanent_error(&self) -> BoxFuture<'_, ()> {

@@ -94,6 +94,16 @@ struct Signals {
     commits: Commits,
 }
 
+/// How far [`LeaseInner::stop`] has got.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    NotRequested,
+    /// A body that blocks its thread may still finish its work. It has the lock, so that counts.
+    Requested,
+    /// The lease has looked lost to somebody, so the body may have left its work unfinished.
+    Noticed,
+}
+
 struct Progress {
     state: LeaseState,
     /// See [`LeaseInner::lost_key`].
@@ -104,8 +114,7 @@ struct Progress {
     /// True while the release stores a result. The lease has ended for its holder, but is still
     /// renewed, so that no other call runs the body meanwhile.
     is_storing: bool,
-    /// See [`LeaseInner::stop`].
-    is_stopped: bool,
+    stop: Stop,
     /// The lease is valid until this moment. Only a confirmed renewal extends the deadline.
     deadline: BootInstant,
     /// When `max_hold` ends, or `NEVER` if it is not set.
@@ -145,7 +154,9 @@ impl Progress {
 
     fn visible_state(&self) -> LeaseState {
         match self.state {
-            LeaseState::Held | LeaseState::Ended if self.is_stopped => LeaseState::Lost(LostReason::Shutdown),
+            LeaseState::Held | LeaseState::Ended if self.stop != Stop::NotRequested => {
+                LeaseState::Lost(LostReason::Shutdown)
+            }
             state => state,
         }
     }
@@ -189,7 +200,7 @@ impl LeaseInner {
             lost_key_index: 0,
             is_released: false,
             is_storing: false,
-            is_stopped: false,
+            stop: Stop::NotRequested,
             deadline: grant.deadline,
             max_end: max_end.unwrap_or(BootInstant::NEVER),
             long_at: BootInstant::NEVER,
@@ -253,24 +264,35 @@ impl LeaseInner {
     /// The lease is renewed until that code has ended, but looks lost to it.
     pub(crate) fn stop(&self) {
         let mut progress = self.progress.lock();
-        progress.is_stopped |= !progress.is_released;
+        if !progress.is_released && progress.stop == Stop::NotRequested {
+            progress.stop = Stop::Requested;
+        }
         drop(progress);
         self.signals().ended.notify_waiters();
         self.body_waker.wake();
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.progress.lock().is_stopped
+        self.progress.lock().stop != Stop::NotRequested
     }
 
-    /// Returns the state that [`Lease`](super::Lease) shows to the application.
+    #[cfg(feature = "queue")]
+    pub(crate) fn is_stop_noticed(&self) -> bool {
+        self.progress.lock().stop == Stop::Noticed
+    }
+
+    /// Returns the state that [`Lease`](super::Lease) shows to the application. A stop counts as
+    /// noticed from then on.
     pub(crate) fn visible_state(&self) -> LeaseState {
         let mut progress = self.progress.lock();
         progress.state_at(self.clock.now());
+        if progress.stop == Stop::Requested {
+            progress.stop = Stop::Noticed;
+        }
         progress.visible_state()
     }
 
-    /// Like [`visible_state`](Self::visible_state), but does not read the clock.
+    /// Like [`visible_state`](Self::visible_state), but reads no clock and notices no stop.
     pub(crate) fn looks_lost(&self) -> bool {
         self.progress.lock().visible_state().loss().is_some()
     }
@@ -297,8 +319,8 @@ impl LeaseInner {
         if self.handles.load(Ordering::Acquire) == 1 {
             progress.finished_at = now;
         }
-        self.state_at_end(&mut progress, now);
-        progress.visible_state().loss()
+        let stopped = (progress.stop == Stop::Noticed).then_some(LostReason::Shutdown);
+        self.state_at_end(&mut progress, now).loss().or(stopped)
     }
 
     /// Like [`loss`](Self::loss), but does not read the clock, so it returns only a loss that is
