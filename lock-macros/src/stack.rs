@@ -94,9 +94,8 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
     let rules = [
         (
             "compensate",
-            args.has("compensate"),
-            "`compensate` needs a function with a single `#[distributed_lock]`: list all keys in one attribute, as \
-             in `key = [\"order:<id>\", \"stock:<item>\"]`, or move the lower lock to a function that the body calls",
+            args.has("compensate") && !upper.is_empty(),
+            "a function has one `compensate`, which runs whichever of its leases is lost: move it to the top attribute",
         ),
         (
             "on_lost",

@@ -2,9 +2,9 @@
 
 use lock_runtime::{LockError, distributed_lock};
 
-#[distributed_lock(key = "a", compensate = same_key())]
-#[distributed_lock(key = "b")]
-async fn compensate() -> Result<(), LockError> {
+#[distributed_lock(key = "a")]
+#[distributed_lock(key = "b", compensate = same_key())]
+async fn lower_compensate() -> Result<(), LockError> {
     Ok(())
 }
 
