@@ -9,6 +9,7 @@ use crate::error::Errors;
 use crate::item::Item;
 use crate::option_value::{Key, OnLost, Policy};
 use crate::plan::Plan;
+use crate::queue_check;
 use crate::syntax::{head, is_inert, without_group};
 use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::quote;
@@ -77,6 +78,9 @@ pub(crate) fn check(top: Args, lower: Vec<Args>, item: Option<&Item>, errors: &m
     let lower: Vec<_> = lower.into_iter().map(|args| check::check(args, item, errors)).collect();
     let mut top = top?;
     for mut plan in lower.into_iter().collect::<Option<Vec<_>>>()? {
+        if top.options.policy == Policy::Queue {
+            plan.keys.iter().for_each(|key| queue_check::check_key(key, errors));
+        }
         top.error = top.error.or(plan.error.take());
         top.krate = top.krate.or(plan.krate.take());
         top.variables.append(&mut plan.variables);
