@@ -133,6 +133,14 @@ impl Lease {
         self.0.parts().unwrap_or(std::slice::from_ref(self))
     }
 
+    /// Returns the parts that a transaction can be tied to, from the top down.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn on_postgres(&self) -> impl DoubleEndedIterator<Item = &Self> {
+        self.parts()
+            .iter()
+            .filter(|part| part.inner().context.capabilities.has_transactions)
+    }
+
     pub(crate) fn inners(&self) -> impl DoubleEndedIterator<Item = &LeaseInner> {
         self.parts().iter().map(Self::inner)
     }

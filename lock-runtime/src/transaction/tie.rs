@@ -212,14 +212,10 @@ impl Lease {
     ///
     /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
-        let tied = || {
-            self.parts()
-                .iter()
-                .filter(|lease| lease.inner().context.capabilities.has_transactions)
-        };
-        let main = tied().next_back().unwrap_or(self);
+        let main = self.on_postgres().next_back().unwrap_or(self);
         main.inner().context.capabilities.require_transactions(main.key())?;
-        let rows: Vec<_> = tied()
+        let rows: Vec<_> = self
+            .on_postgres()
             .map(|lease| (lease.clone(), lease.inner().begin_tie().get()))
             .collect();
         let value = encode_rows(&rows, main, None);

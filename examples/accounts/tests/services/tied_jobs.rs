@@ -108,3 +108,29 @@ async fn delayed_job_is_scheduled_until_its_time() {
         assert_eq!(job.state(), JobState::Scheduled);
     }
 }
+
+#[tokio::test]
+async fn job_of_stack_goes_to_top_tied_lease() {
+    #[distributed_lock(key = "local", manager = LockManager::in_memory())]
+    #[distributed_lock(key = "order", manager = bank.locks)]
+    #[distributed_lock(key = "limit", manager = limits)]
+    async fn place(bank: &Bank, limits: &LockManager) -> Result<[Ticket; 3], Error> {
+        let (mut tx, unused) = (TiedTransaction::begin(&bank.pool).await?, SentAt::new());
+        let tickets = [
+            tx.enqueue(send_mail(&unused)).await?,
+            tx.enqueue(PreparedJob::new(send_mail(&unused))?).await?,
+            limits
+                .lock("nested")
+                .run(async { tx.enqueue(send_mail(&unused)).await })
+                .await??,
+        ];
+        tx.commit().await?;
+        Ok(tickets)
+    }
+    let bank = Bank::open().await;
+    for limits in [Tenant::of(&bank).await.locks, LockManager::in_memory()] {
+        for ticket in place(&bank, &limits).await.unwrap() {
+            assert!(bank.locks.queue().get(ticket).await.unwrap().is_some());
+        }
+    }
+}

@@ -8,6 +8,7 @@ use super::due::Due;
 use super::request::new_job;
 use crate::backend::jobs::NewJob;
 use crate::backend::postgres::{jobs, json};
+use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::hold::nesting::current;
 use crate::jobs::declare::return_type::Queued;
@@ -48,7 +49,8 @@ impl PreparedJob {
     /// the function runs immediately.
     ///
     /// The job belongs to the function's `manager`. Without that option, it belongs to the manager
-    /// of the enclosing locked body, or else to [`LockManager::current`].
+    /// of the enclosing locked body, or else to [`LockManager::current`]. If that body has several
+    /// attributes, the top one on PostgreSQL counts.
     ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
@@ -83,9 +85,9 @@ impl PreparedJob {
     fn of(method: &'static str, call: impl Future, tied: Option<&Lease>) -> Result<Self, LockError> {
         let mut call = capture(method, call)?;
         let (named, body, default) = (call.manager.take(), current(), LockManager::current());
-        let context = match (&named, body.as_ref().or(tied), &default) {
-            (Some(manager), _, _) | (None, None, Some(manager)) => &manager.0.context,
-            (None, Some(lease), _) => &lease.inner().context,
+        let context = match (&named, tied.or(body.as_ref()), &default) {
+            (Some(manager), _, _) | (None, None, Some(manager)) => &*manager.0.context,
+            (None, Some(lease), _) => queue_of(lease),
             (None, None, None) => return Err(LockError::NoManager { key: Some(call.key) }),
         };
         context.add_namespace(&mut call.key)?;
@@ -134,7 +136,7 @@ impl PreparedJob {
     /// Checks that the job suits a transaction that is tied to `lease`, and sets its time.
     #[cfg(feature = "__sqlx")]
     pub(crate) fn for_transaction(self, lease: &Lease, due: Option<Due>) -> Result<Self, LockError> {
-        let (own, tied) = (self.key.namespace(), &lease.inner().context.namespace);
+        let (own, tied) = (self.key.namespace(), &queue_of(lease).namespace);
         if own != tied && !self.names_manager {
             let reason = format!(
                 "the job is in the namespace {own:?}, but the transaction's lock is in {tied:?}; prepare the job in \
@@ -160,6 +162,12 @@ impl PreparedJob {
     pub fn ticket(&self) -> Ticket {
         Ticket(self.job.id)
     }
+}
+
+/// Returns the manager whose queue gets the jobs of a call. A lower attribute is often a limit with
+/// a manager of its own, for which no worker runs.
+fn queue_of(lease: &Lease) -> &ManagerContext {
+    &lease.on_postgres().next().unwrap_or(lease).inner().context
 }
 
 fn encode(key: &Key, job: &NewJob) -> String {

@@ -139,6 +139,8 @@ impl TiedTransaction {
     /// function with `on_conflict = "queue"`, as in `tx.enqueue(send_mail(id)).await?`, or a
     /// [`PreparedJob`]. To run it later, add [`delay`](Enqueue::delay) or [`at`](Enqueue::at).
     ///
+    /// The job goes to the manager of the top tied lease, unless its function names a `manager`.
+    ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
     ///
