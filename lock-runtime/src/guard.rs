@@ -4,10 +4,11 @@ use std::fmt;
 
 use crate::error::LockError;
 use crate::fence::Fence;
+use crate::hold::ambient;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release::ReleaseOutcome;
-use crate::shield::scope::{self, ShieldToken};
+use crate::shield::scope::ShieldToken;
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
 ///
@@ -43,7 +44,7 @@ impl LockGuard {
     pub(crate) fn new(handle: LeaseHandle) -> Self {
         if handle.is_owner() {
             let lease = handle.inner();
-            lease.begin_use(scope::current().as_ref().map(ShieldToken::new));
+            lease.begin_use(ambient::shield().as_ref().map(ShieldToken::new));
             lease.context.guards.lock().insert(lease.claim.value.token);
         }
         Self { handle }

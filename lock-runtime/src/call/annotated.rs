@@ -12,7 +12,7 @@ use crate::call::attribute::{Attribute, NoBody, out_of_order};
 use crate::call::return_type::Returns;
 use crate::error::{LockError, LostReason};
 use crate::hold::Hold;
-use crate::hold::ambient::COMPENSATING;
+use crate::hold::ambient::Ambient;
 use crate::hold::body::{AnyBody, Body};
 #[cfg(feature = "once")]
 use crate::once::record::CachedValue;
@@ -123,7 +123,7 @@ impl Call {
     /// Polls the function's `compensate`, whose calls a shutdown still admits.
     pub fn compensate<F: Future>(&mut self, mut compensation: Pin<&mut F>) -> impl Future<Output = F::Output> {
         poll_fn(move |context| {
-            let output = ready!(COMPENSATING.sync_scope((), || compensation.as_mut().poll(context)));
+            let output = ready!(compensating().enter(|| compensation.as_mut().poll(context)));
             self.dismiss_compensation();
             Poll::Ready(output)
         })
@@ -174,6 +174,10 @@ impl Call {
         }
         None
     }
+}
+
+fn compensating() -> Ambient {
+    Ambient::with(|ambient| ambient.is_compensating = true)
 }
 
 async fn acquire(mut attributes: Vec<Attribute>) -> Result<Body, Box<NoBody>> {

@@ -8,6 +8,8 @@ use std::time::Duration;
 use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
 use crate::error::LockError;
 use crate::hold::Hold;
+#[cfg(feature = "queue")]
+use crate::hold::ambient::{Ambient, Invoker};
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::manager::LockManager;
@@ -187,7 +189,7 @@ impl Attribute {
 
     pub(crate) fn find_manager(&self, key: &Key) -> Result<LockManager, LockError> {
         #[cfg(feature = "queue")]
-        if CAPTURING.try_with(|()| ()).is_ok() {
+        if Ambient::read(|ambient| matches!(ambient.invoker, Invoker::Enqueue(_))) {
             let reason = "only a function with `on_conflict = \"queue\"` can be enqueued";
             return Err(LockError::invalid_option(Some(key), "enqueue", reason));
         }
@@ -244,11 +246,4 @@ impl Attribute {
         }
         manager.acquire(keys, &self.options).await.map(Some).map_err(refused)
     }
-}
-
-#[cfg(feature = "queue")]
-tokio::task_local! {
-    /// Set while `enqueue` polls a future. If that is by mistake the future of a function without
-    /// `on_conflict = "queue"`, its body must not run.
-    pub(crate) static CAPTURING: ();
 }

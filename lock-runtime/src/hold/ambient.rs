@@ -1,23 +1,139 @@
-//! The context in which code runs, without its being passed as an argument.
+//! Where code runs: in which locked calls, shield, job or compensation, and with which manager.
+//!
+//! This module has all thread-locals and task-locals that say so. Code that moves to another task
+//! or thread takes a [`Captured`] along.
 
 use std::any::Any;
 use std::cell::RefCell;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use tokio::task;
 
 use super::Hold;
+use crate::shield::scope::Scope;
+
+/// A value of a higher layer, whose type this one cannot name.
+pub(crate) type Erased = Arc<dyn Any + Send + Sync>;
 
 thread_local! {
     /// The calls that this thread is polling, from the outermost to the innermost.
     static HOLDS: RefCell<Vec<EnteredHold>> = const { RefCell::new(Vec::new()) };
+    /// An entry for each [`DefaultManager`] of this thread. The last one applies.
+    static DEFAULTS: RefCell<Vec<Rc<Option<Erased>>>> = const { RefCell::new(Vec::new()) };
 }
 
 tokio::task_local! {
-    /// The manager of the worker whose job runs here. This layer cannot name its type.
-    pub(crate) static WORKER: Arc<dyn Any + Send + Sync>;
-    /// Set while a compensation is polled.
-    pub(crate) static COMPENSATING: ();
+    static AMBIENT: Ambient;
+}
+
+/// What surrounds the running code, apart from locked calls.
+#[derive(Clone, Default)]
+pub(crate) struct Ambient {
+    /// The innermost shield.
+    pub(crate) shield: Option<Arc<Scope>>,
+    pub(crate) is_compensating: bool,
+    /// The manager of the worker whose job runs here.
+    pub(crate) worker: Option<Erased>,
+    /// The `RunningJob`.
+    #[cfg(feature = "queue")]
+    pub(crate) job: Option<Erased>,
+    #[cfg(feature = "queue")]
+    pub(crate) invoker: Invoker,
+}
+
+/// Who calls a function with `on_conflict = "queue"`.
+#[cfg(feature = "queue")]
+#[derive(Clone, Default)]
+pub(crate) enum Invoker {
+    #[default]
+    Application,
+    /// A worker, which passes the state of its `JobRun`.
+    Worker(Erased),
+    /// `enqueue`, which collects the calls here. No body may run.
+    Enqueue(Erased),
+}
+
+impl Ambient {
+    /// Returns `T`'s default if nothing surrounds the code.
+    pub(crate) fn read<T: Default>(read: impl FnOnce(&Self) -> T) -> T {
+        AMBIENT.try_with(read).unwrap_or_default()
+    }
+
+    /// Returns the current value after `change`.
+    pub(crate) fn with(change: impl FnOnce(&mut Self)) -> Self {
+        let mut ambient = Self::read(Self::clone);
+        change(&mut ambient);
+        ambient
+    }
+
+    pub(crate) fn enter<T>(self, poll: impl FnOnce() -> T) -> T {
+        AMBIENT.sync_scope(self, poll)
+    }
+
+    #[cfg(feature = "queue")]
+    pub(crate) fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        AMBIENT.scope(self, future)
+    }
+}
+
+/// Returns the innermost shield.
+pub(crate) fn shield() -> Option<Arc<Scope>> {
+    Ambient::read(|ambient| ambient.shield.clone())
+}
+
+/// What code keeps when this library moves it to another task or thread.
+pub(crate) struct Captured {
+    ambient: Ambient,
+    default_manager: Option<Erased>,
+}
+
+impl Captured {
+    pub(crate) fn here() -> Self {
+        // These two concern only the future that is being polled.
+        let ambient = Ambient {
+            shield: None,
+            #[cfg(feature = "queue")]
+            invoker: Invoker::Application,
+            ..Ambient::read(Ambient::clone)
+        };
+        Self {
+            ambient,
+            default_manager: DefaultManager::current(),
+        }
+    }
+
+    pub(crate) fn enter<T>(&self, poll: impl FnOnce() -> T) -> T {
+        let _default = DefaultManager::set(self.default_manager.clone());
+        self.ambient.clone().enter(poll)
+    }
+}
+
+/// Keeps a manager as the default of this thread.
+#[derive(Debug)]
+pub(crate) struct DefaultManager(Rc<Option<Erased>>);
+
+impl DefaultManager {
+    /// `None` hides the earlier defaults.
+    pub(crate) fn set(manager: Option<Erased>) -> Self {
+        let entry = Rc::new(manager);
+        DEFAULTS.with_borrow_mut(|defaults| defaults.push(Rc::clone(&entry)));
+        Self(entry)
+    }
+
+    pub(crate) fn current() -> Option<Erased> {
+        // `try_with` fails only while the thread exits.
+        DEFAULTS
+            .try_with(|defaults| Option::clone(defaults.borrow().last()?))
+            .ok()?
+    }
+}
+
+impl Drop for DefaultManager {
+    fn drop(&mut self) {
+        // Search for this entry, because guards can be dropped in any order.
+        let _ = DEFAULTS.try_with(|defaults| defaults.borrow_mut().retain(|entry| !Rc::ptr_eq(entry, &self.0)));
+    }
 }
 
 struct EnteredHold {

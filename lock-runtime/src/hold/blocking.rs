@@ -1,15 +1,14 @@
 //! [`spawn_blocking`]: blocking work that keeps the locks of its caller.
 
-use std::sync::Arc;
-
 use tokio::task;
 
 use super::Hold;
-use super::ambient::{self, COMPENSATING, WORKER};
+use super::ambient::{self, Captured};
 
 /// Like [`tokio::task::spawn_blocking`], but keeps the locks of all enclosing bodies held until
 /// `work` has ended, even if the locked call is dropped. Their leases are renewed meanwhile, and
-/// [`current`](crate::current) works in `work`. Outside a locked body, it keeps no lock.
+/// [`current`](crate::current) works in `work`. Locked calls in `work` use the manager that they
+/// would have used here.
 ///
 /// `work` starts at once, so call this inside the body: `run(async { spawn_blocking(work).await
 /// })`.
@@ -44,15 +43,8 @@ where
     R: Send + 'static,
 {
     let holds = ambient::with_holds(|holds| holds.cloned().collect());
-    let (worker, compensating) = (WORKER.try_with(Arc::clone).ok(), COMPENSATING.try_with(|()| ()).ok());
-    let run = move || match compensating {
-        Some(()) => COMPENSATING.sync_scope((), || run_within(holds, work)),
-        None => run_within(holds, work),
-    };
-    task::spawn_blocking(move || match worker {
-        Some(worker) => WORKER.sync_scope(worker, run),
-        None => run(),
-    })
+    let captured = Captured::here();
+    task::spawn_blocking(move || captured.enter(|| run_within(holds, work)))
 }
 
 /// `holds` go from the innermost call to the outermost.

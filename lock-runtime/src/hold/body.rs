@@ -9,7 +9,7 @@ use futures_util::future::{FutureExt, OptionFuture, join};
 use tokio::task::unconstrained;
 
 use super::compensation::Compensation;
-use super::{Hold, Stage};
+use super::{Hold, Stage, ambient};
 use crate::backend::BoxFuture;
 use crate::context::warnings::FunctionWarning;
 use crate::error::{LockError, LostReason};
@@ -18,7 +18,7 @@ use crate::lease::commits::Commits;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
 use crate::options::{CallOptions, OnLost, StoppedBy};
-use crate::shield::scope::{self, ShieldToken};
+use crate::shield::scope::ShieldToken;
 
 /// A call that has all of its locks, with everything that exists once for its body.
 ///
@@ -75,7 +75,7 @@ impl Body {
         if let Some(loss) = Loss::find(&hold) {
             return Err(loss.error(&hold));
         }
-        let (on_lost, shield) = (options.on_lost, scope::current());
+        let (on_lost, shield) = (options.on_lost, ambient::shield());
         // The library cancels the bodies of leaders, schedules and jobs on purpose.
         let shield_token = || {
             shield

@@ -7,7 +7,6 @@ use crate::context::warnings::FunctionWarning;
 use crate::lease::Lease;
 use crate::lease::state::LeaseInner;
 use crate::options::{Caller, OnLost, StoppedBy};
-use crate::shield::scope;
 
 /// A function's compensation, for as long as it may be needed.
 pub(super) struct Compensation {
@@ -56,6 +55,6 @@ fn drops_without_compensation(hold: &Hold) -> bool {
     let Stage::Body { on_lost, shield } = &hold.stage else {
         return false;
     };
-    let has_shield_between = shield.as_ref().map(Arc::as_ptr) != scope::current().as_ref().map(Arc::as_ptr);
+    let has_shield_between = shield.as_ref().map(Arc::as_ptr) != ambient::shield().as_ref().map(Arc::as_ptr);
     *on_lost == OnLost::Abort && !has_shield_between && hold.own_leases().next().is_some()
 }

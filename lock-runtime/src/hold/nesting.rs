@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::ambient::{COMPENSATING, with_holds};
+use super::ambient::{Ambient, with_holds};
 use super::{Hold, Stage};
 use crate::context::ManagerContext;
 use crate::error::LockError;
@@ -82,7 +82,7 @@ pub(crate) fn surrounding() -> Vec<Lease> {
 
 /// Returns what a call from here counts as, for the shutdown of the manager with this `context`.
 pub(crate) fn caller(context: &Arc<ManagerContext>) -> Caller {
-    if COMPENSATING.try_with(|()| ()).is_ok() {
+    if Ambient::read(|ambient| ambient.is_compensating) {
         return Caller::Compensation;
     }
     with_holds(|holds| {

@@ -52,7 +52,7 @@ impl JobCall {
     /// is held or earlier jobs are waiting for it.
     pub fn must_enqueue(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            if captured_call::is_wanted() {
+            if captured_call::collector().is_some() {
                 return true;
             }
             let acquired = match (self.inner.attributes.split_first_mut(), &self.job) {
@@ -89,8 +89,8 @@ impl JobCall {
     pub fn enqueue(&mut self, arguments: Arguments) -> BoxFuture<'_, ()> {
         let call = self.capture(arguments);
         Box::pin(async move {
-            if captured_call::is_wanted() {
-                captured_call::finish(call);
+            if let Some(collector) = captured_call::collector() {
+                collector.lock().push(call);
                 // Nobody reads this ticket.
                 self.ticket = Some(Ticket::random());
                 return;

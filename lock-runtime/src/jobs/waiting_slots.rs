@@ -7,13 +7,10 @@ use std::sync::{Arc, Weak};
 
 use super::client::JobClient;
 use crate::context::warnings::FunctionWarning;
+use crate::hold::ambient::Ambient;
 use crate::key::Key;
 use crate::sync::Mutex;
 use crate::telemetry::stuck::{self, LONG_WAIT};
-
-tokio::task_local! {
-    pub(super) static RUNNING_JOB: RunningJob;
-}
 
 #[derive(Clone)]
 pub(super) struct RunningJob {
@@ -30,7 +27,8 @@ pub(super) struct WaitingSlots {
 
 /// Poll this during a `Queue::wait`.
 pub(super) async fn watch(client: &JobClient) -> Infallible {
-    let Ok(RunningJob { key, function, worker }) = RUNNING_JOB.try_with(Clone::clone) else {
+    let running = Ambient::read(|ambient| ambient.job.as_ref()?.downcast_ref().cloned());
+    let Some(RunningJob { key, function, worker }) = running else {
         return pending().await;
     };
     client.background.sleep(LONG_WAIT).await;

@@ -31,6 +31,7 @@ use crate::background::runtime::BackgroundRuntime;
 use crate::context::{ManagerContext, default_owner};
 use crate::error::{LockError, LostReason, Private, Reentry};
 use crate::fence::Fence;
+use crate::hold::ambient;
 use crate::hold::nesting::{self, SurroundingLease};
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
@@ -39,7 +40,6 @@ use crate::lease::release::Until;
 use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
 use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions, StoppedBy};
-use crate::shield::scope;
 use crate::sync::Mutex;
 use crate::telemetry;
 use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
@@ -433,7 +433,7 @@ impl ManagerInner {
         on_conflict: OnConflict,
         precondition: Option<Precondition>,
     ) -> Result<Acquisition, LockError> {
-        if scope::is_finished() {
+        if ambient::shield().is_some_and(|shield| shield.is_finished()) {
             // An enclosing `shield` is about to drop this call. Yield, so that the drop happens
             // before the call acquires a lock.
             tokio::task::yield_now().await;

@@ -1,24 +1,18 @@
 //! The manager of a call that names none: that of its thread, the installed one, or its worker's.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::hold::ambient::WORKER;
+use crate::hold::ambient::{Ambient, DefaultManager, Erased};
 use crate::manager::LockManager;
-
-thread_local! {
-    /// The managers of this thread's live `DefaultGuard`s, oldest first. The last one is the
-    /// current default.
-    static DEFAULTS: RefCell<Vec<Rc<LockManager>>> = const { RefCell::new(Vec::new()) };
-}
 
 /// Keeps a manager as the default of this thread. [`LockManager::set_default`] returns it.
 ///
 /// The guard is not `Send`, because it belongs to its thread.
 #[must_use = "the manager is the default only until the guard is dropped; write `let _guard = …`"]
 #[derive(Debug)]
-pub struct DefaultGuard(Rc<LockManager>);
+pub struct DefaultGuard {
+    _entry: DefaultManager,
+}
 
 impl LockManager {
     /// Makes annotated functions on this thread use this manager instead of the
@@ -27,7 +21,8 @@ impl LockManager {
     ///
     /// This is for tests that run on one thread, as `#[tokio::test]` and `#[sqlx::test]` do. Each
     /// test then has its own locks. **Tasks on other threads do not see this manager**, for example
-    /// tasks that are spawned in a test with `flavor = "multi_thread"`.
+    /// tasks that are spawned in a test with `flavor = "multi_thread"`. However,
+    /// [`shield`](crate::shield()) and [`spawn_blocking`](crate::spawn_blocking) take it along.
     ///
     /// Guards nest: the newest one that is still alive applies. The guard keeps the manager alive.
     ///
@@ -46,9 +41,9 @@ impl LockManager {
     /// # }
     /// ```
     pub fn set_default(&self) -> DefaultGuard {
-        let manager = Rc::new(self.clone());
-        DEFAULTS.with_borrow_mut(|defaults| defaults.push(Rc::clone(&manager)));
-        DefaultGuard(manager)
+        DefaultGuard {
+            _entry: DefaultManager::set(Some(Arc::clone(&self.0) as _)),
+        }
     }
 
     /// Returns the manager that an annotated function would use here: this thread's
@@ -63,16 +58,10 @@ impl LockManager {
     /// ```
     #[must_use]
     pub fn current() -> Option<Self> {
-        // `try_with` fails only while the thread exits.
-        let default = DEFAULTS.try_with(|defaults| defaults.borrow().last().map(|manager| Self::clone(manager)));
-        let of_worker = || WORKER.try_with(Arc::clone).ok()?.downcast().ok().map(Self);
-        default.ok().flatten().or_else(Self::installed).or_else(of_worker)
-    }
-}
-
-impl Drop for DefaultGuard {
-    fn drop(&mut self) {
-        // Search for this guard's entry, because guards can be dropped in any order.
-        let _ = DEFAULTS.try_with(|defaults| defaults.borrow_mut().retain(|manager| !Rc::ptr_eq(manager, &self.0)));
+        let restore = |manager: Option<Erased>| manager?.downcast().ok().map(Self);
+        let of_worker = || restore(Ambient::read(|ambient| ambient.worker.clone()));
+        restore(DefaultManager::current())
+            .or_else(Self::installed)
+            .or_else(of_worker)
     }
 }

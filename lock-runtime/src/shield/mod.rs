@@ -18,6 +18,7 @@ use tracing::{Dispatch, Instrument, Span, dispatcher, warn};
 
 use self::scope::Scope;
 use crate::duration::millis;
+use crate::hold::ambient::{self, Ambient, Captured};
 
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 
@@ -57,11 +58,12 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 /// `future` is polled in place, not spawned. What happens when the shield is dropped depends on the
 /// state of `future`:
 ///
-/// - If `future` holds a lease that it acquired, or is running the body or the compensation of a
-///   locked call, it moves to a new task on its tokio runtime, in the same span. The task drops
-///   `future` once its work under the lock has ended, or after the [`limit`](Shield::limit).
-/// - Otherwise `future` is dropped immediately, for example while it is still waiting for its first
-///   lock. It is also dropped immediately if there is no tokio runtime.
+/// - If `future` holds a guard that it has acquired, or is running the body or the compensation of
+///   a locked call, it moves to a new task on its tokio runtime, with the same span and default
+///   manager. The task drops `future` once its work under the lock has ended, or after the
+///   [`limit`](Shield::limit).
+/// - Otherwise `future` is dropped immediately, for example while a call still waits for one of its
+///   locks. It is also dropped immediately if there is no tokio runtime.
 ///
 /// A shielded body is still stopped if its lease is lost, and
 /// [`shutdown`](crate::LockManager::shutdown) still waits for the body. Leases acquired outside the
@@ -93,9 +95,10 @@ pub struct Shield<F: Future + Send + 'static> {
     caller: Option<Caller>,
 }
 
-/// The runtime and tracing context in which a shield was polled.
+/// The context in which a shield was polled.
 struct Caller {
     runtime: Handle,
+    ambient: Captured,
     span: Span,
     subscriber: Dispatch,
 }
@@ -131,13 +134,14 @@ impl<F: Future + Send + 'static> Future for Shield<F> {
         let Some(mut future) = this.future.take() else {
             return Poll::Pending;
         };
-        let scope = this.scope.get_or_insert_with(Scope::new);
-        let output = scope.enter(|| future.as_mut().poll(context));
+        let scope = this.scope.get_or_insert_with(|| Scope::new(ambient::shield()));
+        let output = inside(scope).enter(|| future.as_mut().poll(context));
         if output.is_pending() {
             this.future = Some(future);
             if this.caller.is_none() && !scope.is_idle() {
                 this.caller = Handle::try_current().ok().map(|runtime| Caller {
                     runtime,
+                    ambient: Captured::here(),
                     span: Span::current(),
                     subscriber: dispatcher::get_default(Dispatch::clone),
                 });
@@ -153,7 +157,7 @@ impl<F: Future + Send + 'static> Drop for Shield<F> {
             && !scope.is_idle()
         {
             scope.detach();
-            let task = finish(future, scope, self.limit).instrument(caller.span);
+            let task = finish(future, scope, caller.ambient, self.limit).instrument(caller.span);
             caller.runtime.spawn(task.with_subscriber(caller.subscriber));
         }
     }
@@ -167,11 +171,18 @@ impl<F: Future + Send + 'static> fmt::Debug for Shield<F> {
     }
 }
 
+fn inside(scope: &Arc<Scope>) -> Ambient {
+    Ambient::with(|ambient| ambient.shield = Some(Arc::clone(scope)))
+}
+
 /// Polls the future of a dropped shield until it completes, no longer works under a lock, or has
 /// run for `limit`.
-async fn finish<F: Future>(mut future: Pin<Box<F>>, scope: Arc<Scope>, limit: Duration) {
+async fn finish<F: Future>(mut future: Pin<Box<F>>, scope: Arc<Scope>, ambient: Captured, limit: Duration) {
     let work = poll_fn(|context| {
-        if scope.enter(|| future.as_mut().poll(context)).is_ready() {
+        if ambient
+            .enter(|| inside(&scope).enter(|| future.as_mut().poll(context)))
+            .is_ready()
+        {
             return Poll::Ready(());
         }
         scope.poll_idle(context)

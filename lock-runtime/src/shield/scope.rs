@@ -8,11 +8,6 @@ use std::task::{Context, Poll};
 
 use futures_util::task::AtomicWaker;
 
-tokio::task_local! {
-    /// The scope of the innermost shield that is being polled.
-    static CURRENT: Arc<Scope>;
-}
-
 pub(crate) struct Scope {
     /// The scope of the enclosing shield, if shields are nested. Each `ShieldToken` is counted in
     /// its own scope and in all outer ones.
@@ -25,18 +20,13 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// Creates a scope inside the current one. Call it in a shield's first poll.
-    pub(super) fn new() -> Arc<Self> {
+    pub(super) fn new(outer: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(Self {
-            outer: CURRENT.try_with(Arc::clone).ok(),
+            outer,
             tokens: AtomicUsize::new(0),
             is_detached: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         })
-    }
-
-    pub(super) fn enter<T>(self: &Arc<Self>, poll: impl FnOnce() -> T) -> T {
-        CURRENT.sync_scope(Arc::clone(self), poll)
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -50,6 +40,13 @@ impl Scope {
     pub(super) fn poll_idle(&self, context: &Context<'_>) -> Poll<()> {
         self.waker.register(context.waker());
         if self.is_idle() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Returns true if this shield or an outer one is about to drop its future: the caller is gone,
+    /// and no `ShieldToken` is left.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.with_outer()
+            .any(|scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle())
     }
 
     fn with_outer(&self) -> impl Iterator<Item = &Self> {
@@ -78,18 +75,4 @@ impl Drop for ShieldToken {
             }
         }
     }
-}
-
-/// Returns true if an enclosing shield is about to drop its future: the caller is gone, and no
-/// `ShieldToken` is left. In that case, do not acquire a lock, because the new lease would keep the
-/// future running.
-pub(crate) fn is_finished() -> bool {
-    let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
-    CURRENT
-        .try_with(|innermost| innermost.with_outer().any(is_finished))
-        .unwrap_or(false)
-}
-
-pub(crate) fn current() -> Option<Arc<Scope>> {
-    CURRENT.try_with(Arc::clone).ok()
 }

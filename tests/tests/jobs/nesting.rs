@@ -2,6 +2,7 @@
 
 use lock_runtime::jobs::{JobState, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::common::Gate;
 use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, each_backend, eventually};
 use tokio::time::sleep;
@@ -177,4 +178,36 @@ async fn worker_warns_when_all_slots_wait_for_jobs() {
         sleep(ms(61_000)).await;
         assert_eq!(traces.warnings("lock_runtime::waiting_slots").len(), warnings);
     }
+}
+
+/// Calls a function without `manager` on a blocking thread, and in the task of a dropped shield.
+#[distributed_lock(key = "outer", on_conflict = "queue", attempts = 1)]
+async fn moves_work() -> Result<(), LockError> {
+    #[distributed_lock(key = "<key>")]
+    async fn locked<T>(key: String, work: impl Future<Output = T>) -> Result<T, LockError> {
+        Ok(work.await)
+    }
+    let blocking = || tokio::runtime::Handle::current().block_on(locked("blocking".into(), async {}));
+    lock_runtime::spawn_blocking(blocking).await.unwrap()?;
+
+    let (gate, (report, reported)) = (Gate::default(), tokio::sync::oneshot::channel());
+    let (in_shield, (start, started)) = (gate.clone(), tokio::sync::oneshot::channel());
+    let shielded = lock_runtime::shield(locked("shielded".into(), async move {
+        start.send(()).unwrap();
+        in_shield.pass().await;
+        report.send(locked("inner".into(), async {}).await)
+    }));
+    lock_tests::poll_until(shielded, async { started.await.unwrap() }).await;
+    gate.open();
+    reported.await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn moved_code_keeps_manager_of_its_worker_or_thread() {
+    let locks = LockManager::in_memory();
+    locks.queue().enqueue(moves_work()).await.unwrap();
+    assert_eq!(locks.worker().run_until_idle().await.unwrap().done(), 1);
+
+    let _default = LockManager::in_memory().set_default();
+    moves_work().await.unwrap();
 }

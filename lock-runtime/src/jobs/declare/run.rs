@@ -2,14 +2,12 @@
 //!
 //! A worker calls the annotated function, not just its body, so that the function's other
 //! attributes apply. The worker passes the [`JobRun`] to the function's
-//! `JobCall` in a task-local.
+//! `JobCall` as its [`Invoker`].
 //!
 //! A nested call cannot take the `JobRun` by mistake, because the function creates its `JobCall`
 //! before any user code runs.
 
 use std::any::{Any, type_name};
-use std::cell::RefCell;
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -19,14 +17,10 @@ use crate::backend::BoxFuture;
 use crate::backend::jobs::JobResult;
 use crate::call::attribute::Attribute;
 use crate::error::{LockError, LostReason};
+use crate::hold::ambient::{Ambient, Invoker};
 use crate::hold::body::Body;
 use crate::jobs::ticket::Ticket;
 use crate::sync::Mutex;
-
-tokio::task_local! {
-    /// Passes a `JobRun` from the worker to the `JobCall` that the annotated function creates.
-    static STARTING: RefCell<Option<JobRun>>;
-}
 
 /// One run of a job by a worker. All clones refer to the same run.
 #[derive(Clone)]
@@ -100,10 +94,8 @@ impl JobRun {
         state.ok_or_else(|| Unreadable::state(self.0.function, type_name::<T>()))
     }
 
-    /// Awaits `call`, which calls the annotated function. Meanwhile, this `JobRun` is stored in a
-    /// task-local, from which the function's `JobCall` takes it.
-    pub(crate) fn within<F: Future>(&self, call: F) -> impl Future<Output = F::Output> {
-        STARTING.scope(RefCell::new(Some(self.clone())), call)
+    pub(crate) fn as_invoker(&self) -> Invoker {
+        Invoker::Worker(Arc::clone(&self.0) as _)
     }
 
     /// Reports that this worker cannot run the job, because it cannot read an argument or lacks a
@@ -130,15 +122,14 @@ impl JobRun {
         ))));
     }
 
-    /// Takes the run that a worker has stored in `STARTING` for `function`, and marks it as
-    /// started. Returns `None` if there is no such run, which means that the application called
-    /// `function` directly.
+    /// Returns the run for which a worker calls `function`, and marks it as started. Returns `None`
+    /// if the application calls `function` directly.
     pub(crate) fn starting(function: &str) -> Option<Self> {
-        let is_for_function = |run: &mut Self| run.0.function == function;
-        let taken = STARTING.try_with(|starting| starting.borrow_mut().take_if(is_for_function));
-        let run = taken.ok()??;
-        run.0.started.store(true, Ordering::Release);
-        Some(run)
+        let run = Ambient::read(|ambient| match &ambient.invoker {
+            Invoker::Worker(run) => Arc::clone(run).downcast().ok().map(Self),
+            Invoker::Application | Invoker::Enqueue(_) => None,
+        });
+        run.filter(|run| run.0.function == function && !run.0.started.swap(true, Ordering::AcqRel))
     }
 
     pub(crate) fn runner(&self) -> &dyn Runner {

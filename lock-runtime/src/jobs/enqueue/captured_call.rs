@@ -1,22 +1,21 @@
 //! Gets the key and the arguments out of the future of a function with `on_conflict = "queue"`,
 //! without running its body.
 
-use std::cell::RefCell;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use crate::call::attribute::CAPTURING;
 use crate::error::LockError;
+use crate::hold::ambient::{Ambient, Invoker};
 use crate::jobs::declare::arguments::Arguments;
 use crate::jobs::declare::registry::Function;
 use crate::key::Key;
 use crate::manager::LockManager;
+use crate::sync::Mutex;
 
-tokio::task_local! {
-    /// Receives the calls of the future that `capture` is polling.
-    static CAPTURED: RefCell<Vec<Result<CapturedCall, LockError>>>;
-}
+/// Receives the calls of the future that [`capture`] is polling.
+type Collector = Mutex<Vec<Result<CapturedCall, LockError>>>;
 
 /// Everything that a job is made of.
 pub(crate) struct CapturedCall {
@@ -30,28 +29,24 @@ pub(crate) struct CapturedCall {
 
 /// Polls `call` once. `method` is the user's entry point, for the error message.
 pub(crate) fn capture(method: &'static str, call: impl Future) -> Result<CapturedCall, LockError> {
-    let poll = || {
-        let has_ended = pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready();
-        (has_ended, CAPTURED.with(RefCell::take))
-    };
-    match CAPTURING.sync_scope((), || CAPTURED.sync_scope(RefCell::default(), poll)) {
-        (true, mut calls) if calls.len() == 1 => calls.remove(0),
-        _ => {
-            let reason = format!(
-                "expected one call to a function with `on_conflict = \"queue\"` and no other `.await`, as in \
-                 `{method}(send_mail(id))`; any other code has run up to its first `.await`"
-            );
-            Err(LockError::invalid_option(None, method, reason))
-        }
+    let collector = Arc::<Collector>::default();
+    let ambient = Ambient::with(|ambient| ambient.invoker = Invoker::Enqueue(Arc::clone(&collector) as _));
+    let has_ended = ambient.enter(|| pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready());
+    let mut calls = collector.lock();
+    if has_ended && calls.len() == 1 {
+        return calls.remove(0);
     }
+    let reason = format!(
+        "expected one call to a function with `on_conflict = \"queue\"` and no other `.await`, as in \
+         `{method}(send_mail(id))`; any other code has run up to its first `.await`"
+    );
+    Err(LockError::invalid_option(None, method, reason))
 }
 
-/// Returns true if [`capture`] is polling the current future.
-pub(crate) fn is_wanted() -> bool {
-    CAPTURED.try_with(|_| ()).is_ok()
-}
-
-/// Passes `call` to [`capture`]. Panics unless [`is_wanted`] is true.
-pub(crate) fn finish(call: Result<CapturedCall, LockError>) {
-    CAPTURED.with(|calls| calls.borrow_mut().push(call));
+/// Returns `Some` if [`capture`] is polling the current future.
+pub(crate) fn collector() -> Option<Arc<Collector>> {
+    Ambient::read(|ambient| match &ambient.invoker {
+        Invoker::Enqueue(collector) => Arc::clone(collector).downcast().ok(),
+        Invoker::Application | Invoker::Worker(_) => None,
+    })
 }

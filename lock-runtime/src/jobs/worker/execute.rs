@@ -16,13 +16,13 @@ use super::turn::{Turn, with_jitter};
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
 use crate::error::LockError;
 use crate::error_text::{panic_message, storable};
-use crate::hold::ambient::WORKER;
+use crate::hold::ambient::Ambient;
 use crate::jobs::declare::payload::{Payload, Undecodable};
 use crate::jobs::declare::registry::Functions;
 use crate::jobs::declare::run::{JobRun, RunReport};
 use crate::jobs::declare::state::WorkerState;
 use crate::jobs::failure_reason::FailureReason;
-use crate::jobs::waiting_slots::{RUNNING_JOB, RunningJob, WaitingSlots};
+use crate::jobs::waiting_slots::{RunningJob, WaitingSlots};
 use crate::manager::LockManager;
 use crate::sync::Mutex;
 
@@ -112,9 +112,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
             Err(failure) => telemetry::not_settled(manager, job, &failure.reason),
         }
     };
-    WORKER
-        .scope(Arc::clone(&context.manager.0) as _, work.instrument(span.clone()))
-        .await;
+    work.instrument(span.clone()).await;
 }
 
 async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payload) -> JobResult {
@@ -145,7 +143,13 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
         function: function.path,
         worker: Arc::clone(&context.waiting_slots),
     };
-    let running = RUNNING_JOB.scope(running_job, job_run.within((function.run)(job_run.clone())));
+    let ambient = Ambient {
+        worker: Some(Arc::clone(&context.manager.0) as _),
+        job: Some(Arc::new(running_job)),
+        invoker: job_run.as_invoker(),
+        ..Ambient::default()
+    };
+    let running = ambient.scope((function.run)(job_run.clone()));
     let result = match AssertUnwindSafe(running).catch_unwind().await {
         Ok(()) => JobResult::of(job_run.take_report(), context, path, turn),
         Err(panic) => JobResult::again(
