@@ -2,6 +2,7 @@
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::common::{Count, Gate, current_lease, free_soon, held, ms, soon};
+use lock_tests::traces::Traces;
 use lock_tests::{each_backend, spawn, until_waited_for};
 use tokio::time::sleep;
 
@@ -42,16 +43,6 @@ async fn loss_of_either_lease_stops_body_and_frees_other_lock() {
         assert!(error.is_lost() && error.to_string().contains(lost), "{error}");
         free_soon(&locks, other).await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn loss_of_upper_lease_ends_lower_wait() {
-    let locks = LockManager::in_memory();
-    let _stock = locks.lock("stock").acquire().await.unwrap();
-    let call = spawn(ship(locks.clone(), 7, Gate::default()));
-    until_waited_for(&locks, "stock").await;
-    locks.force_release("order:7").await.unwrap();
-    assert!(call.await.unwrap().unwrap_err().is_lost());
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,19 +138,127 @@ async fn async_trait_method_has_both_locks() {
     assert_eq!(seen.unwrap(), (true, "stock:7".into()));
 }
 
-#[tokio::test(start_paused = true)]
-async fn lower_wait_is_no_body_for_shield_or_shutdown() {
-    let fixture = lock_tests::Fixture::memory().await;
-    let locks = fixture.manager();
-    let _stock = fixture.another_manager().lock("stock").acquire().await.unwrap();
-    let call = || ship(locks.clone(), 7, Gate::default());
-    tokio::time::timeout(ms(100), lock_runtime::shield(call()))
-        .await
-        .unwrap_err();
-    free_soon(locks, "order:7").await;
+#[tokio::test]
+async fn shield_starts_no_body_for_caller_that_has_left() {
+    each_backend(async |fixture| {
+        let other = fixture.another_manager();
+        let _stock = other.lock("stock").acquire().await.unwrap();
+        let call = lock_runtime::shield(ship(fixture.manager().clone(), 7, Gate::default()));
+        lock_tests::poll_until(call, until_waited_for(other, "stock")).await;
+        free_soon(other, "order:7").await;
+    })
+    .await;
+}
 
-    let waiting = spawn(call());
-    sleep(ms(100)).await;
-    soon("the shutdown", locks.shutdown(ms(30_000))).await;
-    assert!(matches!(waiting.await.unwrap(), Err(LockError::ShutDown { .. })));
+#[distributed_lock(key = "order", manager = upper)]
+#[distributed_lock(key = "order", on_conflict = "retry", manager = lower)]
+#[distributed_lock(key = "courier", permits = 2, manager = lower)]
+async fn with_two_managers(upper: &LockManager, lower: &LockManager) -> Result<(), LockError> {
+    let (lease, fence) = (current_lease(), async |key| {
+        lower.inspect(key).await.unwrap().unwrap().fence()
+    });
+    assert_eq!(lease.keys(), ["order".into()]);
+    assert_eq!(
+        [Some(lease.fence()), lease.fence_of("order")],
+        [fence("order").await; 2]
+    );
+    assert_eq!(lease.fence_of("courier"), fence("courier").await);
+    Ok(())
+}
+
+#[tokio::test]
+async fn token_is_that_of_lowest_exclusive_lock() {
+    each_backend(async |fixture| {
+        with_two_managers(&LockManager::in_memory(), fixture.manager())
+            .await
+            .unwrap()
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_of_any_manager_ends_lower_wait_at_once() {
+    for [upper, lower, closed] in [[0, 0, 0], [0, 1, 0], [0, 1, 1]] {
+        #[distributed_lock(key = "order", manager = upper)]
+        #[distributed_lock(key = "stock", on_conflict = "retry", manager = lower)]
+        async fn waits(upper: &LockManager, lower: &LockManager) -> Result<(), LockError> {
+            Ok(())
+        }
+        let fixture = lock_tests::Fixture::memory().await;
+        let holder = fixture.builder().connect().await.unwrap();
+        let _stock = holder.lock("stock").acquire().await.unwrap();
+        let managers = [fixture.manager(), fixture.another_manager()];
+        let shutdown = async {
+            until_waited_for(&holder, "stock").await;
+            soon("the shutdown", managers[closed].shutdown(ms(30_000))).await;
+        };
+        let (waited, ()) = tokio::join!(waits(managers[upper], managers[lower]), shutdown);
+        assert!(matches!(waited, Err(LockError::ShutDown { .. })), "{waited:?}");
+    }
+}
+
+#[distributed_lock(key = "order", manager = locks, compensate = std::future::ready(Ok("undone")))]
+#[distributed_lock(key = "stock", on_conflict = "retry", manager = locks)]
+async fn compensated(locks: LockManager, gate: Gate) -> Result<&'static str, LockError> {
+    gate.pass().await;
+    Ok("done")
+}
+
+#[tokio::test]
+async fn compensation_runs_for_either_loss_once_body_has_begun() {
+    each_backend(async |fixture| {
+        let (locks, gate) = (fixture.manager(), Gate::default());
+        let call = || spawn(compensated(locks.clone(), gate.clone()));
+        for lost in ["order", "stock"] {
+            let running = call();
+            gate.entered().await;
+            locks.force_release(lost).await.unwrap();
+            assert_eq!(soon("the loss", running).await.unwrap().unwrap(), "undone");
+        }
+        let _stock = fixture.another_manager().lock("stock").acquire().await.unwrap();
+        let waiting = call();
+        until_waited_for(locks, "stock").await;
+        locks.force_release("order").await.unwrap();
+        assert!(soon("the loss", waiting).await.unwrap().unwrap_err().is_lost());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn upper_lock_counts_for_deadlock() {
+    each_backend(async |fixture| {
+        let (other, gate) = (fixture.another_manager(), Gate::default());
+        gate.open();
+        let backwards = other.lock("stock").run(async {
+            let call = spawn(ship(fixture.manager().clone(), 7, gate));
+            until_waited_for(other, "stock").await;
+            (call, other.lock("order:7").run(async {}).await)
+        });
+        let (call, nested) = backwards.await.unwrap();
+        assert!(call.await.unwrap().err().xor(nested.err()).unwrap().is_deadlock());
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reentrant_call_sees_only_its_own_attributes() {
+    #[distributed_lock(key = "order", manager = locks)]
+    #[distributed_lock(key = "stock", manager = locks)]
+    async fn outer(locks: &LockManager) -> Result<(), LockError> {
+        helper(locks).await?;
+        sleep(ms(400_000)).await;
+        Ok(())
+    }
+    #[distributed_lock(key = "label", max_hold = "1m", manager = locks)]
+    #[distributed_lock(key = "stock", shared, reentrant, manager = locks)]
+    async fn helper(locks: &LockManager) -> Result<(), LockError> {
+        assert_eq!((&*current_key(), current_lease().fence_of("order")), ("label", None));
+        assert!(locks.lock("order").acquire().await.unwrap_err().is_reentered());
+        Ok(())
+    }
+    let traces = Traces::default();
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
+    outer(&LockManager::in_memory()).await.unwrap();
+    // The helper's `max_hold` does not limit its caller.
+    assert_eq!(traces.warnings("lock_runtime::long_body").len(), 1);
 }

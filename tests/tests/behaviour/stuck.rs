@@ -136,3 +136,34 @@ async fn shielded_compensation_runs_without_warning() {
     assert_eq!(undone.get(), 2);
     assert_warnings(&traces, "compensation", 0, "");
 }
+
+#[tokio::test(start_paused = true)]
+async fn nested_compensation_warns_in_schedule() {
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let tick = |_| reserve(locks.clone(), Count::default(), ms(1));
+    lock_tests::poll_until(locks.lock("sweep").every(MINUTE, tick), sleep(MINUTE * 3)).await;
+    assert_warnings(&traces, "lock_runtime::nested_compensation", 1, "reserve");
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_lower_lock_is_no_long_body() {
+    #[distributed_lock(key = "order", manager = locks)]
+    #[distributed_lock(key = "stock", on_conflict = "retry", wait = "1h", ttl = "1h", manager = locks)]
+    async fn hang(locks: LockManager) -> Result<(), LockError> {
+        pending().await
+    }
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let guard = locks.lock("stock").acquire().await.unwrap();
+    spawn(hang(locks.clone()));
+    sleep(MINUTE * 10).await;
+    drop(guard);
+    for (time, bodies) in [(MINUTE * 4, 0), (MINUTE * 2, 1)] {
+        sleep(time).await;
+        assert_warnings(&traces, "lock_runtime::long_wait", 1, "hang");
+        assert_warnings(&traces, "lock_runtime::long_body", bodies, "hang");
+    }
+}

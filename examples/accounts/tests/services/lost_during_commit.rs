@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use accounts::{Error, book, pay};
 use lock_runtime::postgres::TiedTransaction;
-use lock_runtime::{Lease, current, distributed_lock};
+use lock_runtime::{Lease, LockManager, current, distributed_lock};
 use lock_tests::{eventually, poll_until, within};
 use sqlx::PgPool;
 use tokio::task::coop::{consume_budget, has_budget_remaining};
@@ -295,5 +295,28 @@ async fn commit_with_returns_its_value_whichever_lease_of_stack_is_lost() {
             assert_eq!(call().await.unwrap(), 1);
             assert_eq!(bank.receipts(), "1");
         }
+    }
+}
+
+#[tokio::test]
+async fn commit_stands_if_lease_that_is_not_tied_is_lost() {
+    #[distributed_lock(key = KEY, manager = managers[0], compensate = compensate())]
+    #[distributed_lock(key = KEY, manager = managers[1])]
+    async fn ship(bank: &Bank, probe: &Probe, managers: [&LockManager; 2]) -> Result<i64, Error> {
+        probe.book(&bank.pool).await?.commit().await?;
+        Ok(7)
+    }
+    let mut bank = Bank::open().await;
+    // The probe releases the lock of `bank.locks`.
+    let tied = std::mem::replace(&mut bank.locks, LockManager::in_memory());
+    for managers in [[&tied, &bank.locks], [&bank.locks, &tied]] {
+        let probe = Probe::default();
+        assert_eq!(
+            probe
+                .lose_during_commit(&bank, ship(&bank, &probe, managers))
+                .await
+                .unwrap(),
+            7
+        );
     }
 }

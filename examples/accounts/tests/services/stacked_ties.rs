@@ -40,3 +40,36 @@ async fn transaction_commits_only_with_both_locks() {
         }
     }
 }
+
+#[tokio::test]
+async fn reentrant_helper_cannot_commit_result_of_its_caller() {
+    #[distributed_lock(key = "payment", once = "1h", manager = bank.locks)]
+    #[distributed_lock(key = "account", manager = bank.locks)]
+    async fn pay(bank: &Bank) -> Result<i64, Error> {
+        for key in ["payment", "account"] {
+            let error = helper(bank, key).await.unwrap_err();
+            assert!(format!("{error:?}").contains("`once`"), "{error:?}");
+        }
+        Ok(7)
+    }
+    #[distributed_lock(key = key, reentrant, manager = bank.locks)]
+    async fn helper(bank: &Bank, key: &str) -> Result<i64, Error> {
+        Ok(TiedTransaction::begin(&bank.pool).await?.commit_with(0).await?)
+    }
+    let bank = Bank::open().await;
+    assert_eq!([pay(&bank).await.unwrap(), pay(&bank).await.unwrap()], [7; 2]);
+}
+
+#[tokio::test]
+async fn tie_for_leases_in_two_databases_fails() {
+    #[distributed_lock(key = "order", manager = banks[0].locks)]
+    #[distributed_lock(key = "order", manager = banks[1].locks)]
+    async fn begin_in_each(banks: &[Bank; 2]) -> Result<(), Error> {
+        for bank in banks {
+            let error = TiedTransaction::begin(&bank.pool).await.unwrap_err();
+            assert!(error.to_string().contains("different database"), "{error}");
+        }
+        Ok(())
+    }
+    begin_in_each(&[Bank::open().await, Bank::open().await]).await.unwrap();
+}
