@@ -68,13 +68,13 @@ impl Lease {
     }
 }
 
-/// Returns each lease of the surrounding calls once, from the newest to the oldest.
+/// Returns each lease of the surrounding calls once and with all of its keys, the newest first.
 pub(crate) fn surrounding() -> Vec<Lease> {
     with_holds(|holds| {
         let mut leases: Vec<Lease> = Vec::new();
         for handle in holds.flat_map(|hold| hold.handles.iter().rev()) {
             leases.retain(|reentered| !reentered.is(handle.lease()));
-            leases.push(handle.lease().clone());
+            leases.push(Lease::new(handle.lease().clone_inner()));
         }
         leases
     })
@@ -115,7 +115,7 @@ pub(crate) fn find_held(context: &Arc<ManagerContext>, keys: &Keys, mode: LockMo
         let is_enough = held.value.mode == LockMode::Exclusive || held.value.mode.is_compatible(mode);
         Some(
             if is_enough && keys.all().iter().all(|key| held.keys.contain(key.name())) {
-                SurroundingLease::Covers(handle.reenter(mode))
+                SurroundingLease::Covers(handle.reenter(keys.clone(), mode))
             } else {
                 SurroundingLease::Overlaps(key.clone())
             },

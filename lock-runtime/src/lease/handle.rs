@@ -10,6 +10,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LostReason;
+use crate::key::Keys;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
 use crate::lease::release::{self, PendingRelease, Until};
@@ -99,10 +100,10 @@ impl LeaseHandle {
         self.state == HandleState::Owner
     }
 
-    /// Returns the handle for a nested call that wants the lock in `mode`.
-    pub(crate) fn reenter(&self, mode: LockMode) -> Self {
+    /// Returns the handle for a nested call that wants `keys` in `mode`.
+    pub(crate) fn reenter(&self, keys: Keys, mode: LockMode) -> Self {
         let mut handle = self.clone();
-        handle.lease = self.lease.reentered(mode);
+        handle.lease = self.lease.reentered(keys, mode);
         handle
     }
 

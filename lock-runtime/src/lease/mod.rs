@@ -19,7 +19,7 @@ use tokio::task::unconstrained;
 
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
-use crate::key::Key;
+use crate::key::{Key, Keys};
 use crate::lease::state::{LeaseInner, LeaseState, deadline};
 use crate::options::LockMode;
 
@@ -43,9 +43,13 @@ pub struct Lease(Arc<dyn AnyLease>);
 /// of its fields for `Send` and for drop order in each function that keeps a lease across an
 /// `await`.
 trait AnyLease: Send + Sync {
-    /// The lease whose keys and fencing token the call sees.
+    /// The lease whose fencing token the call sees.
     fn inner(&self) -> &LeaseInner;
     fn into_inner(self: Arc<Self>) -> Arc<LeaseInner>;
+
+    fn keys(&self) -> &Keys {
+        &self.inner().claim.keys
+    }
 
     fn parts(&self) -> Option<&[Lease]> {
         None
@@ -67,36 +71,48 @@ impl AnyLease for LeaseInner {
     }
 }
 
-/// A lease that an enclosing call has acquired.
-struct Reentered(Arc<LeaseInner>, LockMode);
+/// A lease that an enclosing call has acquired, and what this call has asked for.
+struct Reentered {
+    lease: Arc<LeaseInner>,
+    keys: Keys,
+    mode: LockMode,
+}
 
 impl AnyLease for Reentered {
     fn inner(&self) -> &LeaseInner {
-        &self.0
+        &self.lease
     }
 
     fn into_inner(self: Arc<Self>) -> Arc<LeaseInner> {
-        Arc::clone(&self.0)
+        Arc::clone(&self.lease)
+    }
+
+    fn keys(&self) -> &Keys {
+        &self.keys
     }
 
     fn reentered_as(&self) -> Option<LockMode> {
-        Some(self.1)
+        Some(self.mode)
     }
 }
 
 /// The leases of several attributes.
 struct Stack {
     parts: Vec<Lease>,
-    main: Arc<LeaseInner>,
+    main: Lease,
 }
 
 impl AnyLease for Stack {
     fn inner(&self) -> &LeaseInner {
-        &self.main
+        self.main.inner()
     }
 
     fn into_inner(self: Arc<Self>) -> Arc<LeaseInner> {
-        Arc::clone(&self.main)
+        self.main.clone_inner()
+    }
+
+    fn keys(&self) -> &Keys {
+        self.main.0.keys()
     }
 
     fn parts(&self) -> Option<&[Lease]> {
@@ -109,14 +125,15 @@ impl Lease {
         Self(lease)
     }
 
-    fn reentered(&self, mode: LockMode) -> Self {
-        Self(Arc::new(Reentered(self.clone_inner(), mode)))
+    fn reentered(&self, keys: Keys, mode: LockMode) -> Self {
+        let lease = self.clone_inner();
+        Self(Arc::new(Reentered { lease, keys, mode }))
     }
 
     /// Returns the lease of a call that has also acquired `lower`.
     pub(crate) fn with_lower(&self, lower: &Self) -> Self {
         let parts = [self.parts(), lower.parts()].concat();
-        let main = Self::main_of(parts.iter()).unwrap_or(lower).clone_inner();
+        let main = Self::main_of(parts.iter()).unwrap_or(lower).clone();
         Self(Arc::new(Stack { parts, main }))
     }
 
@@ -180,7 +197,7 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn key(&self) -> &Key {
-        self.inner().key()
+        self.0.keys().first()
     }
 
     /// Returns the keys of all locks that this lease holds, without duplicates, in the order in
@@ -198,7 +215,7 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn keys(&self) -> &[Key] {
-        self.inner().claim.keys.all()
+        self.0.keys().all()
     }
 
     /// Returns the fencing token of this lease. Send it with every write that the lock protects.
@@ -430,7 +447,7 @@ impl Lease {
 impl fmt::Debug for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lease")
-            .field("key", self.inner().key())
+            .field("key", self.key())
             .field("fence", &self.inner().fence)
             .field("state", &self.inner().state())
             .finish_non_exhaustive()

@@ -175,11 +175,13 @@ fn encode_rows(rows: &[(Lease, u64)], main: &Lease, result: Option<StoreResult<'
         let names = lease.keys().iter().map(Key::name).collect();
         Row { names, fence: *fence }
     }
-    json::encode(&Value {
-        main: rows.iter().find(|(lease, _)| lease.is(main)).map(row),
-        result,
-        others: rows.iter().filter(|(lease, _)| !lease.is(main)).map(row).collect(),
-    })
+    // Two attributes can re-enter one lease, each with other keys.
+    let mut others: Vec<_> = rows.iter().map(row).collect();
+    let main = rows
+        .iter()
+        .position(|(lease, _)| lease.is(main))
+        .map(|index| others.remove(index));
+    json::encode(&Value { main, result, others })
 }
 
 // `Debug` is not derived, because a tie may contain a result with secret data.

@@ -6,8 +6,8 @@ use lock_runtime::postgres::TiedTransaction;
 
 use crate::support::Bank;
 
-#[distributed_lock(key = "order", manager = bank.locks)]
-#[distributed_lock(key = "account", manager = bank.locks)]
+#[distributed_lock(key = "order", reentrant, manager = bank.locks)]
+#[distributed_lock(key = "account", reentrant, manager = bank.locks)]
 async fn pay_after_takeover(bank: &Bank, lost: &str, by_hand: bool) -> Result<(), Error> {
     // Only the server knows of this loss.
     let takeover = sqlx::query("DELETE FROM distributed_lock.holder WHERE name = 'lock:' || $1");
@@ -72,4 +72,14 @@ async fn tie_for_leases_in_two_databases_fails() {
         Ok(())
     }
     begin_in_each(&[Bank::open().await, Bank::open().await]).await.unwrap();
+}
+
+#[tokio::test]
+async fn tie_covers_both_attributes_that_reenter_one_lease() {
+    for lost in ["order", "account"] {
+        let bank = Bank::open().await;
+        let paying = Box::pin(pay_after_takeover(&bank, lost, true));
+        drop(bank.locks.lock_all(["order", "account"]).run(paying).await);
+        assert_eq!(bank.receipts(), "");
+    }
 }
