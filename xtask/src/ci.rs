@@ -63,6 +63,7 @@ const ON_POSTGRES: &[&str] = &[
     "tests/tests/contention",
     "tests/tests/faults",
     "tests/tests/jobs",
+    "tests/tests/random_programs",
 ];
 
 /// The payment service, its clients, and the library code that it uses.

@@ -29,7 +29,7 @@ pub(crate) const WORKSPACE: &[&str] = &[
 const MAIN_SUITES: [&str; 2] = ["behaviour", "shapes"];
 
 /// The suites that run on every backend.
-const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "jobs", "faults"];
+const BACKEND_SUITES: [&str; 5] = ["behaviour", "contention", "jobs", "faults", "random_programs"];
 
 /// The ends of the names that `#[on_each_server]` gives to its two tests.
 const ON_REDIS: &str = "::on_redis";

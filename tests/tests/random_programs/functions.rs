@@ -1,0 +1,200 @@
+//! The annotated functions that programs call. To test another option, add a row to the table.
+
+use futures_util::future::BoxFuture;
+use lock_runtime::jobs::{Queued, Ticket};
+use lock_runtime::{LockError, Skipped, distributed_lock};
+use serde::{Deserialize, Serialize};
+
+use crate::run::{Replica, body, undo};
+
+/// Declares a function for each row. An attribute is written as `manager(options)`, where `manager`
+/// is a field of [`Replica`].
+macro_rules! functions {
+    ($replica:ident, $call:ident; $($(#[$state:ident])? $name:ident: $($manager:ident($($option:tt)*))+;)*) => {
+        $(
+            $(#[distributed_lock(manager = $replica.$manager, $($option)*)])+
+            async fn $name($(#[$state])? $replica: &Replica, $call: Arguments) -> Result<Reply, Error> {
+                body($replica, $call.id).await
+            }
+        )*
+
+        pub(crate) static FUNCTIONS: &[Function] = &[$(Function {
+            name: stringify!($name),
+            attributes: &[$(stringify!(manager = $manager, $($option)*)),+],
+            call: |replica, arguments| Box::pin($name(replica, arguments)),
+        }),*];
+    };
+}
+
+functions! {
+    replica, call;
+
+    retry: own(key = "<call.a>", on_conflict = "retry");
+    fail: own(key = "<call.a>");
+    skip: own(key = "<call.a>", on_conflict = "skip");
+    retry_briefly: own(key = "<call.a>", on_conflict = "retry", wait = "300ms");
+    renewed_often: own(key = "<call.a>", on_conflict = "retry", ttl = "3s");
+    never_renewed: own(key = "<call.a>", on_conflict = "retry", ttl = "1s", renew = false);
+    held_longer: own(key = "<call.a>", on_conflict = "retry", hold_at_least = "500ms");
+    two_keys: own(key = ["<call.a>", "<call.b>"], on_conflict = "retry");
+    reader: own(key = "<call.a>", on_conflict = "retry", shared);
+    limited: own(key = "limit", on_conflict = "retry", permits = 2);
+    reenters: own(key = "<call.a>", on_conflict = "retry", reentrant);
+    continues: own(key = "<call.a>", on_conflict = "retry", max_hold = "1s", on_lost = "continue");
+    cached: own(key = "cached:<call.a>", on_conflict = "retry", once = "1day");
+    undone: own(key = "<call.a>", on_conflict = "retry", max_hold = "1s", compensate = undo(replica, call.id));
+    reenters_undone: own(key = "<call.a>", on_conflict = "retry", reentrant, compensate = undo(replica, call.id));
+
+    stack:
+        own(key = "<call.a>", on_conflict = "retry")
+        own(key = "<call.b>", on_conflict = "retry");
+    stack_skips:
+        own(key = "<call.a>", on_conflict = "retry", max_hold = "2s")
+        own(key = "<call.b>", on_conflict = "skip");
+    stack_limited:
+        own(key = "<call.a>", on_conflict = "retry")
+        own(key = "limit", on_conflict = "retry", permits = 2);
+    stack_of_managers:
+        own(key = "<call.a>", on_conflict = "retry")
+        own(key = "<call.b>", on_conflict = "retry", shared)
+        other(key = "limit", on_conflict = "retry", permits = 2);
+    stack_reenters_top:
+        own(key = "<call.a>", on_conflict = "retry", reentrant)
+        own(key = "<call.b>", on_conflict = "retry");
+    stack_reenters_bottom:
+        own(key = "<call.a>", on_conflict = "retry")
+        own(key = "<call.b>", on_conflict = "retry", reentrant);
+    stack_continues:
+        own(key = "<call.a>", on_conflict = "retry", on_lost = "continue", max_hold = "1s")
+        own(key = "<call.b>", on_conflict = "retry", on_lost = "continue");
+    stack_cached_top:
+        own(key = "top:<call.a>", on_conflict = "retry", once = "1day")
+        own(key = "<call.b>", on_conflict = "retry", max_hold = "2s");
+    stack_cached_bottom:
+        own(key = "<call.a>", on_conflict = "retry", max_hold = "2s")
+        own(key = "bottom:<call.b>", on_conflict = "retry", once = "1day");
+    stack_undone:
+        own(key = "<call.a>", on_conflict = "retry", max_hold = "2s", compensate = undo(replica, call.id))
+        own(key = "<call.b>", on_conflict = "retry", max_hold = "1s");
+
+    #[state] job: own(key = "<call.a>", on_conflict = "queue", attempts = 2, retry_delay = "100ms");
+    #[state] job_continues: own(key = "<call.a>", on_conflict = "queue", attempts = 1, on_lost = "continue");
+    #[state] job_undone:
+        own(key = "<call.a>", on_conflict = "queue", attempts = 1, max_hold = "2s", compensate = undo(replica, call.id));
+    #[state] job_stack:
+        own(key = "<call.a>", on_conflict = "queue", attempts = 1, max_hold = "2s")
+        own(key = "<call.b>", on_conflict = "retry");
+    #[state] job_stack_undone:
+        own(key = "<call.a>", on_conflict = "queue", attempts = 1, compensate = undo(replica, call.id))
+        own(key = "<call.b>", on_conflict = "retry", max_hold = "2s");
+    #[state] job_limited:
+        own(key = "<call.a>", on_conflict = "queue", attempts = 1)
+        own(key = "limit", on_conflict = "retry", permits = 2, wait = "300ms");
+}
+
+pub(crate) struct Function {
+    pub(crate) name: &'static str,
+    /// The source text of each attribute. The rules read the options from it.
+    attributes: &'static [&'static str],
+    pub(crate) call: fn(&Replica, Arguments) -> BoxFuture<'_, Result<Reply, Error>>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Arguments {
+    /// The call's index in the history.
+    pub(crate) id: usize,
+    pub(crate) a: char,
+    pub(crate) b: char,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    /// The body with this index in the history has succeeded.
+    Value(usize),
+    Compensated,
+    Skipped,
+    #[serde(skip)]
+    Queued(Ticket),
+}
+
+impl Skipped for Reply {
+    fn skipped() -> Self {
+        Self::Skipped
+    }
+}
+
+impl Queued for Reply {
+    fn queued(ticket: Ticket) -> Self {
+        Self::Queued(ticket)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("the body fails on purpose")]
+    Body,
+    #[error(transparent)]
+    Lock(#[from] LockError),
+}
+
+/// One key of one attribute.
+#[derive(Clone)]
+pub(crate) struct Lock {
+    pub(crate) key: String,
+    /// The position of its attribute, from the top.
+    pub(crate) attribute: usize,
+    options: &'static str,
+}
+
+impl Function {
+    /// Returns true if any attribute has this text.
+    pub(crate) fn has(&self, text: &str) -> bool {
+        self.attributes.iter().any(|options| options.contains(text))
+    }
+
+    pub(crate) fn attempts(&self) -> usize {
+        number(self.attributes[0], "attempts").expect("each job has `attempts`")
+    }
+
+    pub(crate) fn locks(&self, [a, b]: [char; 2]) -> Vec<Lock> {
+        let mut locks = Vec::new();
+        for (attribute, options) in self.attributes.iter().enumerate() {
+            let templates = value(options, "key").unwrap().split('"').skip(1).step_by(2);
+            for template in templates {
+                let key = template
+                    .replace("<call.a>", &a.to_string())
+                    .replace("<call.b>", &b.to_string());
+                locks.push(Lock {
+                    key,
+                    attribute,
+                    options,
+                });
+            }
+        }
+        locks
+    }
+}
+
+impl Lock {
+    pub(crate) fn has(&self, text: &str) -> bool {
+        self.options.contains(text)
+    }
+
+    pub(crate) fn is_exclusive(&self) -> bool {
+        !self.has("shared") && !self.has("permits")
+    }
+
+    /// Returns how many holders the lock admits, if they all have this mode.
+    pub(crate) fn capacity(&self) -> usize {
+        number(self.options, "permits").unwrap_or(if self.has("shared") { usize::MAX } else { 1 })
+    }
+}
+
+/// Returns the text between the `=` of `option` and the next one.
+fn value<'a>(options: &'a str, option: &str) -> Option<&'a str> {
+    options.split_once(option)?.1.split('=').nth(1)
+}
+
+fn number(options: &str, option: &str) -> Option<usize> {
+    Some(value(options, option)?.split(',').next()?.trim().parse().unwrap())
+}

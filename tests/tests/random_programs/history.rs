@@ -1,0 +1,212 @@
+//! What the calls and bodies of a program have done so far.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use lock_runtime::Lease;
+use lock_runtime::jobs::Ticket;
+use lock_tests::traces::Traces;
+use tokio::time::Instant;
+
+use crate::functions::Lock;
+use crate::program::Node;
+
+#[derive(Default)]
+pub(crate) struct History {
+    /// With a real clock, a stall of the machine can cost a lease at any moment.
+    pub(crate) has_real_clock: bool,
+    pub(crate) calls: Vec<Call>,
+    /// The number of calls whose future still exists, perhaps in the task of a shield.
+    pub(crate) live_calls: usize,
+    pub(crate) bodies: Vec<Body>,
+    /// Each key that was released by force, and when that was confirmed.
+    pub(crate) forced: Vec<(String, Option<Instant>)>,
+    /// The replicas whose shutdown has begun.
+    pub(crate) shut_down: BTreeSet<usize>,
+    /// The workers that have been told to stop.
+    pub(crate) stopped: BTreeSet<WorkerId>,
+    /// For each key with `once`, the body whose value a caller got first.
+    pub(crate) results: BTreeMap<String, usize>,
+    /// The pairs of calls that wait for each other now, and for how many checks they have.
+    pub(crate) cycles: BTreeMap<(usize, usize), u32>,
+    pub(crate) traces: Traces,
+    pub(crate) broken_rules: BTreeSet<&'static str>,
+    pub(crate) log: Vec<(Instant, String)>,
+}
+
+/// A replica, and the number of workers that it had before.
+pub(crate) type WorkerId = (usize, usize);
+
+pub(crate) struct Call {
+    pub(crate) node: Arc<Node>,
+    pub(crate) locks: Vec<Lock>,
+    /// The body that has made the call.
+    pub(crate) parent: Option<usize>,
+    pub(crate) began: Instant,
+    /// When the caller got its result, or dropped the call.
+    pub(crate) caller_left: Option<Instant>,
+    pub(crate) has_timed_out: bool,
+    pub(crate) ticket: Option<Ticket>,
+    pub(crate) outcome: Outcome,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Outcome {
+    NotReturned,
+    Succeeded,
+    Failed,
+    Cached,
+    Compensated,
+    Skipped,
+    Queued,
+    Lost,
+    Conflict,
+    Deadlock,
+    Reentered,
+    ShutDown,
+    Unavailable,
+    OtherError,
+}
+
+impl Outcome {
+    /// If no program reaches one of these, some rule has had nothing to check.
+    pub(crate) const COMMON: [Self; 12] = [
+        Self::NotReturned,
+        Self::Succeeded,
+        Self::Failed,
+        Self::Cached,
+        Self::Compensated,
+        Self::Skipped,
+        Self::Queued,
+        Self::Lost,
+        Self::Conflict,
+        Self::Deadlock,
+        Self::Reentered,
+        Self::ShutDown,
+    ];
+}
+
+/// One run of a call's body. A job can have several.
+pub(crate) struct Body {
+    pub(crate) call: usize,
+    pub(crate) replica: usize,
+    /// `Some` if it runs as a job.
+    pub(crate) worker: Option<WorkerId>,
+    pub(crate) lease: Lease,
+    pub(crate) state: BodyState,
+    pub(crate) compensation: Compensation,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BodyState {
+    Running,
+    Succeeded,
+    Failed,
+    /// A caller has given up, and has dropped it.
+    Cancelled,
+    /// The library has dropped it.
+    Stopped,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Compensation {
+    NotStarted,
+    Started,
+    Finished,
+}
+
+impl History {
+    pub(crate) fn note(&mut self, event: String) {
+        self.log.push((Instant::now(), event));
+    }
+
+    pub(crate) fn check(&mut self, holds: bool, rule: &'static str) {
+        if !holds {
+            self.note(format!("BROKEN: {rule}"));
+            self.broken_rules.insert(rule);
+        }
+    }
+
+    pub(crate) fn call_of(&self, body: usize) -> &Call {
+        &self.calls[self.bodies[body].call]
+    }
+
+    pub(crate) fn bodies_of(&self, call: usize) -> impl DoubleEndedIterator<Item = usize> {
+        (0..self.bodies.len()).filter(move |body| self.bodies[*body].call == call)
+    }
+
+    /// Returns the body that the call has run itself, and not as a job.
+    pub(crate) fn direct_body(&self, call: usize) -> Option<usize> {
+        self.bodies_of(call).find(|body| self.bodies[*body].worker.is_none())
+    }
+
+    /// Returns the bodies in which the call was made, from the innermost.
+    pub(crate) fn ancestors(&self, call: usize) -> impl Iterator<Item = usize> {
+        let parent = |body: &usize| {
+            self.call_of(*body)
+                .parent
+                .filter(|_| self.bodies[*body].worker.is_none())
+        };
+        std::iter::successors(self.calls[call].parent, parent)
+    }
+
+    /// Returns the ancestors that still await the call. A shielded body outlives its caller.
+    pub(crate) fn surrounding(&self, call: usize) -> impl Iterator<Item = usize> {
+        let mut inner = call;
+        self.ancestors(call).take_while(move |body| {
+            let inner = std::mem::replace(&mut inner, self.bodies[*body].call);
+            self.calls[inner].caller_left.is_none()
+        })
+    }
+
+    pub(crate) fn ancestor_has(&self, call: usize, key: &str) -> bool {
+        self.ancestors(call).any(|body| self.call_of(body).lock(key).is_some())
+    }
+
+    /// Returns true if the call may share this lock's lease with one of its ancestors.
+    pub(crate) fn may_reenter(&self, call: usize, lock: &Lock) -> bool {
+        lock.has("reentrant") && self.ancestor_has(call, &lock.key)
+    }
+
+    /// Returns true if a forced release may have hit the lease that the call has for `key`.
+    pub(crate) fn may_be_forced(&self, call: usize, key: &str) -> bool {
+        let holders = self.ancestors(call).map(|body| self.call_of(body));
+        let first = holders.filter(|call| call.lock(key).is_some()).last();
+        let began = first.unwrap_or(&self.calls[call]).began;
+        let mut releases = self.forced.iter().filter(|(forced, _)| forced == key);
+        releases.any(|(_, confirmed)| confirmed.is_none_or(|at| began <= at))
+    }
+
+    pub(crate) fn is_holding(&self, body: usize) -> bool {
+        self.bodies[body].state == BodyState::Running && self.bodies[body].lease.is_held()
+    }
+
+    /// Counts the warnings with this text that name the call's function.
+    pub(crate) fn warnings(&self, text: &str, call: &Call) -> usize {
+        let name = format!("::{}", call.node.function.name);
+        let warnings = self.traces.warnings(text).into_iter();
+        warnings
+            .filter(|warning| warning.fields.get("function").ends_with(&name))
+            .count()
+    }
+}
+
+impl Call {
+    pub(crate) fn has(&self, option: &str) -> bool {
+        self.node.function.has(option)
+    }
+
+    pub(crate) fn lock(&self, key: &str) -> Option<&Lock> {
+        self.locks.iter().find(|lock| lock.key == key)
+    }
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, event) in &self.log {
+            writeln!(f, "{:8.3} {event}", (*at - self.log[0].0).as_secs_f64())?;
+        }
+        Ok(())
+    }
+}

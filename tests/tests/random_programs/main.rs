@@ -1,0 +1,94 @@
+//! Random programs, which test the places where features meet.
+//!
+//! A seed gives a [`program`]: trees of calls to the annotated [`functions`], and some faults.
+//! [`run`] executes it through the public API, and records a [`history`]. The [`rules`] hold that
+//! against what users are promised. `tests/README.md` says how to choose the seeds.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on fails, and says why"
+)]
+
+mod functions;
+mod history;
+mod program;
+mod rules;
+mod run;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Mutex;
+use std::thread;
+
+use lock_tests::{Backend, on_each_server};
+
+use crate::history::Outcome;
+use crate::program::Program;
+use crate::run::Setup;
+
+/// Programs on a server mostly wait, so this many run at once, each in a namespace of its own.
+const PROGRAMS_AT_ONCE: usize = 14;
+
+#[test]
+fn programs_keep_promises_in_memory() {
+    check(&Setup::InMemory, 0..1_500, 1);
+}
+
+#[on_each_server]
+#[test]
+fn programs_keep_promises(backend: Backend) {
+    let server = backend.start();
+    check(&Setup::Server(server.url()), 0..100, PROGRAMS_AT_ONCE);
+}
+
+/// Runs the program of each seed, and prints the first one that breaks each rule.
+fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
+    let seeds = Mutex::new(chosen_seeds().unwrap_or(default_seeds));
+    let next_seed = || seeds.lock().unwrap().next();
+    let broken = Mutex::new(BTreeMap::<_, Vec<_>>::new());
+    let outcomes = Mutex::new(BTreeMap::<_, u64>::new());
+    let work = || {
+        while let Some(seed) = next_seed() {
+            let program = Program::generate(seed);
+            let history = run::run(&program, setup);
+            for rule in &history.broken_rules {
+                let mut broken = broken.lock().unwrap();
+                if !broken.contains_key(rule) {
+                    println!("\nbroken: {rule}\n{program}\n{history}");
+                }
+                broken.entry(*rule).or_default().push(seed);
+            }
+            for call in &history.calls {
+                *outcomes.lock().unwrap().entry(call.outcome).or_default() += 1;
+            }
+        }
+    };
+    thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+
+    let (broken, outcomes) = (broken.into_inner().unwrap(), outcomes.into_inner().unwrap());
+    println!("outcomes of the calls: {outcomes:?}");
+    assert!(broken.is_empty(), "broken rules, with their seeds: {broken:?}");
+    if chosen_seeds().is_none() {
+        let expected = match setup {
+            Setup::InMemory => &Outcome::COMMON[..],
+            // The rare ones depend on timing here.
+            Setup::Server(_) => &[Outcome::Succeeded, Outcome::Queued, Outcome::Lost, Outcome::Deadlock],
+        };
+        for outcome in expected {
+            assert!(outcomes.contains_key(outcome), "no call has ended as {outcome:?}");
+        }
+    }
+}
+
+fn chosen_seeds() -> Option<Range<u64>> {
+    let text = std::env::var("LOCK_TESTS_SEEDS").ok()?;
+    let number = |text: &str| text.parse().expect("write `LOCK_TESTS_SEEDS=7`, or `0..100`");
+    let seeds = match text.split_once("..") {
+        Some((start, end)) => number(start)..number(end),
+        None => number(&text)..number(&text) + 1,
+    };
+    assert!(!seeds.is_empty(), "the range `{text}` has no seed");
+    Some(seeds)
+}
