@@ -14,6 +14,9 @@ use crate::manager::{LockManager, ManagerInner};
 /// annotated function. A malformed template is a compile error; the key's length is checked when it
 /// is used.
 ///
+/// Write placeholders as `<name>`. **`{name}` is literal text here**, because this macro cannot
+/// tell it from a hash tag of Redis Cluster. So `key!("file:{path}")` is one key for all files.
+///
 /// ```
 /// use lock_runtime::key;
 ///

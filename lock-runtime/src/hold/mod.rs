@@ -156,6 +156,7 @@ async fn interruption(lease: Lease) -> LockError {
             context.record_refused_call();
         }
     };
+    // A shutdown without grace also ends the lease, but a waiter must report the shutdown.
     tokio::select! {
         biased;
         () = shutdown => LockError::ShutDown { key: Some(lease.key().clone()) },

@@ -15,8 +15,8 @@ use crate::options::{Caller, LockMode};
 /// annotated function or of [`run`](crate::LockRequest::run). If the function has several
 /// attributes, the lease covers all of them.
 ///
-/// Returns `None` outside such a body. It also returns `None` in a task that the body has spawned
-/// and in a `compensate` function, because neither runs as part of the body's future.
+/// Returns `None` outside such a body. A task that the body has spawned is outside it, and so is
+/// its `compensate` function.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

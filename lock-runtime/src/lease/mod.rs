@@ -183,7 +183,7 @@ impl Lease {
     }
 
     /// Returns the lock's key, without the namespace. For a lease on several locks, returns the
-    /// first key that the call lists. With several attributes, it is the key that belongs to
+    /// first key that the call lists. With several attributes, it is from the same attribute as
     /// [`fence`](Self::fence).
     ///
     /// ```
@@ -200,9 +200,8 @@ impl Lease {
         self.0.keys().first()
     }
 
-    /// Returns the keys of all locks that this lease holds, without duplicates, in the order in
-    /// which the call lists them. With several attributes, these are only the keys that belong to
-    /// [`fence`](Self::fence).
+    /// Returns the keys that the attribute or the request lists, in that order and without
+    /// duplicates. With several attributes, they are from the same one as [`fence`](Self::fence).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -220,8 +219,8 @@ impl Lease {
 
     /// Returns the fencing token of this lease. Send it with every write that the lock protects.
     ///
-    /// With several attributes, this is the token of the lowest exclusive lock, or of the lowest
-    /// lock if none is exclusive. If more than one is exclusive, use [`fence_of`](Self::fence_of).
+    /// With several attributes, this is the token of the last exclusive one, or of the last one
+    /// if none is exclusive. If more than one is exclusive, use [`fence_of`](Self::fence_of).
     ///
     /// ```
     /// # async fn example(lease: lock_runtime::Lease) -> Result<(), Box<dyn std::error::Error>> {

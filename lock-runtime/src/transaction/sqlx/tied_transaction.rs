@@ -139,7 +139,8 @@ impl TiedTransaction {
     /// function with `on_conflict = "queue"`, as in `tx.enqueue(send_mail(id)).await?`, or a
     /// [`PreparedJob`]. To run it later, add [`delay`](Enqueue::delay) or [`at`](Enqueue::at).
     ///
-    /// The job goes to the manager of the top tied lease, unless its function names a `manager`.
+    /// The job goes to the manager of the tied lease, unless its function names a `manager`. If the
+    /// locked function has several attributes, the first one on PostgreSQL counts.
     ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
