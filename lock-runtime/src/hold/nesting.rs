@@ -30,7 +30,11 @@ use crate::options::{Caller, LockMode};
 /// ```
 #[must_use]
 pub fn current() -> Option<Lease> {
-    with_holds(|mut holds| holds.find_map(Hold::lease).cloned())
+    with_holds(|mut holds| match holds.next()?.lease() {
+        Some(lease) => Some(lease.clone()),
+        // A call whose `keys` is empty sees its caller's locks, but must not serve its `once`.
+        None => holds.find_map(Hold::lease)?.reentered_whole(),
+    })
 }
 
 impl Lease {

@@ -130,6 +130,19 @@ impl Lease {
         Self(Arc::new(Reentered { lease, keys, mode }))
     }
 
+    /// Returns this lease as a nested call sees it that re-enters all of it.
+    pub(crate) fn reentered_whole(&self) -> Option<Self> {
+        let parts = self
+            .parts()
+            .iter()
+            .map(|part| part.reentered(part.0.keys().clone(), part.mode()));
+        parts.reduce(|upper, lower| upper.with_lower(&lower))
+    }
+
+    fn mode(&self) -> LockMode {
+        self.0.reentered_as().unwrap_or(self.inner().claim.value.mode)
+    }
+
     /// Returns the lease of a call that has also acquired `lower`.
     pub(crate) fn with_lower(&self, lower: &Self) -> Self {
         let parts = [self.parts(), lower.parts()].concat();
@@ -141,8 +154,7 @@ impl Lease {
     /// exclusive lock put its holders in order.
     pub(crate) fn main_of<'a>(leases: impl Iterator<Item = &'a Self>) -> Option<&'a Self> {
         // Of equal items, `max_by_key` returns the last.
-        leases
-            .max_by_key(|lease| lease.0.reentered_as().unwrap_or(lease.inner().claim.value.mode) == LockMode::Exclusive)
+        leases.max_by_key(|lease| lease.mode() == LockMode::Exclusive)
     }
 
     /// Returns the lease of each attribute, from the top down.

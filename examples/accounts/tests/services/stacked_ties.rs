@@ -46,14 +46,14 @@ async fn reentrant_helper_cannot_commit_result_of_its_caller() {
     #[distributed_lock(key = "payment", once = "1h", manager = bank.locks)]
     #[distributed_lock(key = "account", manager = bank.locks)]
     async fn pay(bank: &Bank) -> Result<i64, Error> {
-        for key in ["payment", "account"] {
+        for key in [Some("payment"), Some("account"), None] {
             let error = helper(bank, key).await.unwrap_err();
             assert!(format!("{error:?}").contains("`once`"), "{error:?}");
         }
         Ok(7)
     }
-    #[distributed_lock(key = key, reentrant, manager = bank.locks)]
-    async fn helper(bank: &Bank, key: &str) -> Result<i64, Error> {
+    #[distributed_lock(keys = key, reentrant, manager = bank.locks)]
+    async fn helper(bank: &Bank, key: Option<&str>) -> Result<i64, Error> {
         Ok(TiedTransaction::begin(&bank.pool).await?.commit_with(0).await?)
     }
     let bank = Bank::open().await;
