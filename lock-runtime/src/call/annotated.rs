@@ -35,9 +35,10 @@ pub struct Call {
 enum Phase {
     #[default]
     Idle,
-    Acquiring(BoxFuture<'static, Result<Body, Box<NoBody>>>),
+    Acquiring(BoxFuture<'static, Phase>),
     Body(Body),
-    NoBody(Box<NoBody>),
+    /// The hold has the locks above the one that has ended the call.
+    NoBody(Box<NoBody>, Hold),
 }
 
 /// The output of a body, or `None` if the body did not run or has lost its lease. It is boxed to
@@ -76,20 +77,35 @@ impl Call {
     fn poll(&mut self, future: AnyBody<'_>, context: &mut Context<'_>) -> Poll<bool> {
         loop {
             match &mut self.phase {
-                Phase::Idle => self.phase = Phase::Acquiring(Box::pin(acquire(std::mem::take(&mut self.attributes)))),
-                Phase::Acquiring(acquiring) => {
-                    let acquired = ready!(acquiring.as_mut().poll(context));
-                    self.proceed(acquired);
-                }
+                Phase::Idle => self.acquire_from(0, Hold::default()),
+                Phase::Acquiring(acquiring) => self.phase = ready!(acquiring.as_mut().poll(context)),
                 Phase::Body(body) => return body.poll(future, context),
-                Phase::NoBody(_) => return Poll::Ready(false),
+                Phase::NoBody(..) => return Poll::Ready(false),
             }
         }
     }
 
+    /// Begins to acquire the locks from the attribute `first` on. `hold` has those above it.
+    pub(crate) fn acquire_from(&mut self, first: usize, mut hold: Hold) {
+        let mut attributes = std::mem::take(&mut self.attributes);
+        self.phase = Phase::Acquiring(Box::pin(async move {
+            for attribute in attributes.iter_mut().skip(first) {
+                if let Err(reason) = attribute.acquire_into(&mut hold).await {
+                    return Phase::NoBody(reason, hold);
+                }
+            }
+            let top = attributes.first().ok_or_else(out_of_order);
+            match top.and_then(|top| Body::begin(hold, &top.options)) {
+                Ok(body) => Phase::Body(body),
+                Err(error) => Phase::NoBody(error.into(), Hold::default()),
+            }
+        }));
+    }
+
     /// Ends the wait for the locks.
+    #[cfg(feature = "once")]
     pub(crate) fn proceed(&mut self, acquired: Result<Body, Box<NoBody>>) {
-        self.phase = acquired.map_or_else(Phase::NoBody, Phase::Body);
+        self.phase = acquired.map_or_else(|reason| Phase::NoBody(reason, Hold::default()), Phase::Body);
     }
 
     /// Makes the call return `error`.
@@ -109,7 +125,8 @@ impl Call {
     pub fn end(&mut self) -> impl Future<Output = ()> {
         let mut release = match &mut self.phase {
             Phase::Body(body) => body.release(),
-            _ => None.into(),
+            Phase::NoBody(reason, hold) => hold.release(reason.lost_reason()),
+            Phase::Idle | Phase::Acquiring(_) => None.into(),
         };
         poll_fn(move |context| Pin::new(&mut release).poll(context).map(drop))
     }
@@ -145,14 +162,14 @@ impl Call {
     }
 
     fn is_skipped(&self) -> bool {
-        matches!(&self.phase, Phase::NoBody(reason) if matches!(**reason, NoBody::Skipped))
+        matches!(&self.phase, Phase::NoBody(reason, _) if matches!(**reason, NoBody::Skipped))
     }
 
     /// Returns why the call has no output.
     pub(crate) fn take_error(&mut self) -> LockError {
         match std::mem::take(&mut self.phase) {
             Phase::Body(body) => body.lost_error().unwrap_or_else(out_of_order),
-            Phase::NoBody(reason) => reason.into_error(),
+            Phase::NoBody(reason, _) => reason.into_error(),
             Phase::Idle | Phase::Acquiring(_) => out_of_order(),
         }
     }
@@ -166,9 +183,9 @@ impl Call {
             return Some(committed);
         }
         match std::mem::take(&mut self.phase) {
-            Phase::NoBody(reason) => match *reason {
+            Phase::NoBody(reason, hold) => match *reason {
                 NoBody::Cached(value) => return Some(value),
-                _ => self.phase = Phase::NoBody(reason),
+                _ => self.phase = Phase::NoBody(reason, hold),
             },
             other => self.phase = other,
         }
@@ -178,15 +195,6 @@ impl Call {
 
 fn compensating() -> Ambient {
     Ambient::with(|ambient| ambient.is_compensating = true)
-}
-
-async fn acquire(mut attributes: Vec<Attribute>) -> Result<Body, Box<NoBody>> {
-    let mut hold = Hold::default();
-    for attribute in &mut attributes {
-        attribute.acquire_into(&mut hold).await?;
-    }
-    let top = attributes.first().ok_or_else(out_of_order)?;
-    Ok(Body::begin(hold, &top.options)?)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
-use crate::error::LockError;
+use crate::error::{LockError, LostReason};
 use crate::hold::Hold;
 #[cfg(feature = "queue")]
 use crate::hold::ambient::{Ambient, Invoker};
@@ -54,6 +54,13 @@ impl From<LockError> for Box<NoBody> {
 }
 
 impl NoBody {
+    pub(super) fn lost_reason(&self) -> Option<LostReason> {
+        match self {
+            Self::Failed(error) => error.lost_reason(),
+            _ => None,
+        }
+    }
+
     pub(crate) fn into_error(self) -> LockError {
         match self {
             Self::Failed(error) => error,
@@ -202,26 +209,15 @@ impl Attribute {
         }
     }
 
-    /// Acquires the lock, and adds its lease to `hold`. If the call gets no body, this releases the
-    /// upper locks instead.
+    /// Acquires the lock, and adds its lease to `hold`.
     pub(crate) async fn acquire_into(&mut self, hold: &mut Hold) -> Result<(), Box<NoBody>> {
         let handle = match hold.lease() {
             None => self.acquire().await?,
             // Boxed, so that a call with one attribute does not pay for its size.
-            Some(_) => Box::pin(self.acquire_below(hold)).await?,
+            Some(_) => Box::pin(hold.wait_for(self.acquire())).await??,
         };
         handle.into_iter().for_each(|handle| hold.push(handle));
         Ok(())
-    }
-
-    async fn acquire_below(&mut self, upper: &mut Hold) -> Result<Option<LeaseHandle>, Box<NoBody>> {
-        let (no_body, lost) = match upper.wait_for(self.acquire()).await {
-            Ok(Ok(handle)) => return Ok(handle),
-            Ok(Err(no_body)) => (no_body, None),
-            Err(error) => (error.clone().into(), error.lost_reason()),
-        };
-        upper.release(lost).await;
-        Err(no_body)
     }
 
     /// Returns `None` if there is nothing to lock.

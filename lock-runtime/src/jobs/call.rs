@@ -17,8 +17,7 @@ use crate::call::annotated::{BodyOutput, Call};
 use crate::call::attribute::{Attribute, NoBody, out_of_order};
 use crate::call::return_type::Fallible;
 use crate::error::LockError;
-use crate::hold::Hold;
-use crate::hold::body::Body;
+use crate::lease::handle::LeaseHandle;
 use crate::options::MAX_DURATION;
 
 /// One call of an annotated function, made by the user's code or by a worker.
@@ -48,8 +47,8 @@ impl JobCall {
         }
     }
 
-    /// Acquires the locks. Returns true if the call must become a job instead, because its top lock
-    /// is held or earlier jobs are waiting for it.
+    /// Begins to acquire the locks. Returns true if the call must become a job instead, because its
+    /// top lock is held or earlier jobs are waiting for it.
     pub fn must_enqueue(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             if captured_call::collector().is_some() {
@@ -62,9 +61,14 @@ impl JobCall {
                     self.ticket = Some(job.runner().ticket());
                     Box::new(NoBody::JobReturned)
                 }),
-                (Some((top, lower)), None) => match acquire_directly(top, lower).await.transpose() {
-                    Some(acquired) => acquired,
-                    None => return true,
+                (Some((top, _)), None) => match try_top_lock(top).await {
+                    Ok(handle) => {
+                        self.inner.acquire_from(1, handle.into());
+                        return false;
+                    }
+                    // The holder may be an enclosing body, such as a job that adds its next step.
+                    Err(LockError::Conflict { .. } | LockError::Reentered { .. }) => return true,
+                    Err(error) => Err(error.into()),
                 },
                 (None, _) => Err(out_of_order().into()),
             };
@@ -144,21 +148,13 @@ impl JobCall {
     }
 }
 
-/// Acquires the locks for a call by the application. Returns `None` if it must become a job.
-async fn acquire_directly(top: &Attribute, lower: &mut [Attribute]) -> Result<Option<Body>, Box<NoBody>> {
+/// Tries the lock once, for a call by the application.
+async fn try_top_lock(top: &Attribute) -> Result<LeaseHandle, LockError> {
     check_retry_delay(top)?;
     let key = top.only_key()?;
     let manager = top.find_manager(&key)?;
     let precondition = no_unfinished_jobs(&manager, key.clone())?;
-    let mut hold = match manager.acquire_if(key.into(), &top.options, Some(precondition)).await {
-        // The holder may be an enclosing body, such as a job that schedules its next step.
-        Err(LockError::Conflict { .. } | LockError::Reentered { .. }) => return Ok(None),
-        acquired => Hold::from(acquired?),
-    };
-    for attribute in lower {
-        attribute.acquire_into(&mut hold).await?;
-    }
-    Ok(Some(Body::begin(hold, &top.options)?))
+    manager.acquire_if(key.into(), &top.options, Some(precondition)).await
 }
 
 fn check_retry_delay(top: &Attribute) -> Result<(), LockError> {

@@ -262,3 +262,23 @@ async fn reentrant_call_sees_only_its_own_attributes() {
     // The helper's `max_hold` does not limit its caller.
     assert_eq!(traces.warnings("lock_runtime::long_body").len(), 1);
 }
+
+#[tokio::test]
+async fn refused_call_drops_its_parameters_before_upper_lock() {
+    struct Parameter(Traces);
+    impl Drop for Parameter {
+        fn drop(&mut self) {
+            assert!(self.0.events(|event| event.fields.say("lease ended")).is_empty());
+        }
+    }
+    #[distributed_lock(key = "order", manager = locks)]
+    #[distributed_lock(key = "stock", manager = locks)]
+    async fn refused(locks: &LockManager, _: Parameter) -> Result<(), LockError> {
+        Ok(())
+    }
+    let (locks, traces) = (LockManager::in_memory(), Traces::default());
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
+    let _stock = locks.lock("stock").acquire().await.unwrap();
+    refused(&locks, Parameter(traces.clone())).await.unwrap_err();
+    assert_eq!(traces.events(|event| event.fields.say("lease ended")).len(), 1);
+}
