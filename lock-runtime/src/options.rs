@@ -138,6 +138,8 @@ pub struct CallOptions {
     pub(crate) ttl: Option<Duration>,
     pub(crate) wait: Option<Duration>,
     job_age: Option<Duration>,
+    /// How long the call has waited for the locks of the attributes above this one.
+    pub(crate) waited_above: Duration,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) renew: Renew,
     pub(crate) max_hold: Option<Duration>,
@@ -164,6 +166,7 @@ impl CallOptions {
             ttl: None,
             wait: None,
             job_age: None,
+            waited_above: Duration::ZERO,
             backoff: DEFAULT_BACKOFF,
             renew: Renew::Third,
             max_hold: None,
@@ -349,6 +352,7 @@ pub(crate) struct ResolvedOptions {
     pub(crate) site: CallSite,
     pub(crate) lease: LeaseOptions,
     pub(crate) wait: WaitLimits,
+    pub(crate) waited_above: Duration,
     /// `Some` for a job, which is queued as if its call had begun this much earlier.
     pub(crate) job_age: Option<Duration>,
     pub(crate) backoff: (Duration, Duration),
@@ -512,6 +516,7 @@ impl ResolvedOptions {
                         || (wait.holder.is_some() && options.stopped_by == StoppedBy::Caller)),
             },
             wait,
+            waited_above: options.waited_above,
             job_age: options.job_age,
             backoff: options.backoff,
             mode,

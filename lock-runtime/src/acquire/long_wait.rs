@@ -27,8 +27,11 @@ impl Acquirer {
         started: BootInstant,
         call: CallId,
     ) -> Option<BoxFuture<'a, Cycle>> {
+        // Zero if the wait for an upper lock has already warned.
+        let until_long = LONG_WAIT.saturating_sub(options.waited_above);
         // Standbys and jobs are meant to wait.
-        let may_warn = options.wait.holder? > LONG_WAIT && options.lease.stopped_by == StoppedBy::Caller;
+        let may_warn =
+            options.wait.holder? > until_long && !until_long.is_zero() && options.lease.stopped_by == StoppedBy::Caller;
         if !may_warn && nesting::current().is_none() {
             return None;
         }
@@ -36,7 +39,7 @@ impl Acquirer {
         let (context, function) = (self.context(), options.site.function);
         let admits = move |warning| context.warnings.admit_for(warning, function, self.clock().now());
         let warn = async move {
-            until_waited(LONG_WAIT).await;
+            until_waited(until_long).await;
             if admits(FunctionWarning::LongWait) {
                 let index = self.queue_key(call, keys).unwrap_or_default();
                 stuck::long_wait(&keys.all()[index], context.redact_keys, function);

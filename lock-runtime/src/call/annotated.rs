@@ -7,6 +7,8 @@ use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
+use tokio::time::Instant;
+
 use crate::backend::BoxFuture;
 use crate::call::attribute::{Attribute, NoBody, out_of_order};
 use crate::call::return_type::Returns;
@@ -89,7 +91,9 @@ impl Call {
     pub(crate) fn acquire_from(&mut self, first: usize, mut hold: Hold) {
         let mut attributes = std::mem::take(&mut self.attributes);
         self.phase = Phase::Acquiring(Box::pin(async move {
+            let began = (attributes.len() > 1).then(Instant::now);
             for attribute in attributes.iter_mut().skip(first) {
+                attribute.options.waited_above = began.map(|began| began.elapsed()).unwrap_or_default();
                 if let Err(reason) = attribute.acquire_into(&mut hold).await {
                     return Phase::NoBody(reason, hold);
                 }
@@ -200,8 +204,6 @@ fn compensating() -> Ambient {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use tokio::time::Instant;
 
     use super::*;
     use crate::backend::Released;

@@ -167,3 +167,18 @@ async fn wait_for_lower_lock_is_no_long_body() {
         assert_warnings(&traces, "lock_runtime::long_body", bodies, "hang");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn waits_for_several_attributes_add_up_to_long_wait() {
+    #[distributed_lock(key = "order", on_conflict = "retry", manager = locks)]
+    #[distributed_lock(key = "stock", on_conflict = "retry", manager = locks)]
+    async fn ship(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let hold = |key, time| locks.lock(key).run(sleep(ms(time)));
+    tokio::try_join!(hold("order", 32_000), hold("stock", 64_000), ship(&locks)).unwrap();
+    assert_warnings(&traces, "lock_runtime::long_wait", 1, "ship");
+}
