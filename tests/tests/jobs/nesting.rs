@@ -62,6 +62,26 @@ async fn backlog_behind_semaphore_runs_without_using_attempts() {
     assert_eq!(warnings[0].fields.get("key"), "exports");
 }
 
+#[tokio::test(start_paused = true)]
+async fn lower_wait_leaves_half_of_max_hold_for_body_and_is_not_silent() {
+    #[distributed_lock(key = "invoice:<id>", on_conflict = "queue", attempts = 1, max_hold = "10m")]
+    #[distributed_lock(key = "printer", on_conflict = "retry", wait = "forever")]
+    async fn print(id: u64) -> Result<(), LockError> {
+        sleep(ms(280_000)).await;
+        Ok(())
+    }
+    let traces = Traces::default();
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    for id in 0..5 {
+        locks.queue().enqueue(print(id)).await.unwrap();
+    }
+    let worker = lock_tests::spawn(locks.worker().run_until_idle());
+    sleep(ms(61_000)).await;
+    assert_eq!(traces.warnings("lock_runtime::lower_lock").len(), 1);
+    assert_eq!(worker.await.unwrap().unwrap().done(), 5);
+}
+
 #[tokio::test]
 async fn lower_wait_is_running_and_ends_with_its_worker() {
     each_backend(async |fixture| {

@@ -174,9 +174,9 @@ impl JobLease {
         self.leases.stopping.is_cancelled()
     }
 
-    /// Returns `None` if the job must stop waiting before `wait` has ended.
-    pub(super) async fn until_recalled<F: Future>(&self, wait: F) -> Option<F::Output> {
-        self.recalled.run_until_cancelled(wait).await
+    /// Returns when the job must stop waiting for a lock. Cancel safe.
+    pub(super) async fn recalled(&self) {
+        self.recalled.cancelled().await;
     }
 
     /// Tells the backend that the job waits for its lock, and returns when it must stop waiting.
@@ -186,7 +186,7 @@ impl JobLease {
         let _parked = Parked::new(self, group);
         let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
         let request = client.request(move |store, timeout| store.park(id, token, lease, timeout));
-        let is_parked = self.until_recalled(request).await.unwrap_or(Ok(false));
+        let is_parked = self.recalled.run_until_cancelled(request).await.unwrap_or(Ok(false));
         if is_parked.map_err(|failure| client.error(None, failure))? {
             self.recalled.cancelled().await;
         }

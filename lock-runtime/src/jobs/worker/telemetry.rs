@@ -210,16 +210,18 @@ pub(super) fn repeated(context: &ManagerContext, job: &LeasedJob) {
     }
 }
 
-pub(super) fn lower_lock_busy(context: &ManagerContext, job: &LeasedJob, key: &Key, function: &'static str) {
+/// `keys` has the held key, or all keys of the attribute if that is not known.
+pub(super) fn lower_lock_busy(context: &ManagerContext, job: &LeasedJob, keys: &[Key], function: &'static str) {
     const TARGET: &str = "lock_runtime::lower_lock";
     if context
         .warnings
         .admit_for(FunctionWarning::LowerLockBusy, function, Clock::for_caller().now())
     {
         let (job_key, redact) = (Key::from(&job.group), context.redact_keys);
+        let keys: Vec<_> = keys.iter().map(|key| shown(key, redact).to_string()).collect();
         warn!(
-            target: TARGET, function, ticket = %job.id, key = %shown(key, redact), job_key = %shown(&job_key, redact),
-            "a job did not get the lock of a lower attribute in time, and will try again without using an attempt; \
+            target: TARGET, function, ticket = %job.id, key = %keys.join(", "), job_key = %shown(&job_key, redact),
+            "a job is held up by the lock of a lower attribute, and keeps trying without using an attempt; \
              `distributed-lock show KEY` names the holder. If this is intended, add `{TARGET}=off` to the log filter"
         );
     }

@@ -25,6 +25,7 @@ use crate::lease::state::LeaseInner;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller, LeaseOptions, OnLost, StoppedBy};
 use crate::sync::Mutex;
+use crate::telemetry::stuck::LONG_WAIT;
 
 /// How long a job holds its lock idle while it waits for a slot.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -158,26 +159,32 @@ impl Turn {
 
     /// A wait that ends without the lock is no failure of the job, which takes another turn later.
     async fn acquire_lower(&self, attribute: &mut Attribute, hold: &mut Hold) -> Result<(), RunReport> {
-        let Some(first_key) = attribute.all_keys().next().cloned() else {
-            return Ok(());
-        };
         attribute.options.stopped_by = StoppedBy::Library;
-        let acquired = self.lease.until_recalled(attribute.acquire_into(hold)).await;
-        let Err(reason) = acquired.ok_or_else(|| self.returned())? else {
-            return Ok(());
-        };
-        let busy = match reason.into_error() {
-            _ if self.is_worker_stopping() => return Err(self.returned()),
-            LockError::Conflict { key, .. } => key,
-            LockError::Lost { .. } => first_key,
-            error => return Err(error.into()),
-        };
-        super::telemetry::lower_lock_busy(
-            &self.manager.0.context,
-            &self.job,
-            &busy,
+        let (keys, function) = (
+            Vec::from_iter(attribute.all_keys().cloned()),
             attribute.options.site.function,
         );
+        let warn = |keys: &[Key]| super::telemetry::lower_lock_busy(&self.manager.0.context, &self.job, keys, function);
+        let warn_if_long = async {
+            sleep(LONG_WAIT).await;
+            warn(&keys);
+            pending::<Infallible>().await
+        };
+        let limit = hold.lease().and_then(lower_timeout).unwrap_or(Duration::MAX);
+        // All branches are cancel safe.
+        let acquired = tokio::select! {
+            biased;
+            () = self.lease.recalled() => return Err(self.returned()),
+            acquired = timeout(limit, attribute.acquire_into(hold)) => acquired,
+            never = warn_if_long => match never {},
+        };
+        match acquired.map(|acquired| acquired.map_err(|reason| reason.into_error())) {
+            Ok(Ok(())) => return Ok(()),
+            _ if self.is_worker_stopping() => {}
+            Ok(Err(LockError::Conflict { key, .. })) => warn(&[key]),
+            Ok(Err(LockError::Lost { .. })) | Err(_) => warn(&keys),
+            Ok(Err(error)) => return Err(error.into()),
+        }
         Err(self.returned())
     }
 
@@ -286,14 +293,24 @@ impl Runner for Turn {
     }
 }
 
-/// A lease that ends at a fixed time must keep most of it for the body.
-fn slot_timeout(lease: &LeaseOptions) -> Duration {
-    let lifetime = if lease.renew_every.is_some() {
+/// Returns the lifetime of a lease that ends at a fixed time. It must keep most of that for the
+/// body. Otherwise the body would be cut off, and the job's wait would cost it an attempt.
+fn fixed_lifetime(lease: &LeaseOptions) -> Option<Duration> {
+    if lease.renew_every.is_some() {
         lease.max_hold
     } else {
         Some(lease.ttl)
-    };
-    lifetime.map_or(SLOT_TIMEOUT, |lifetime| SLOT_TIMEOUT.min(lifetime / 10))
+    }
+}
+
+fn slot_timeout(lease: &LeaseOptions) -> Duration {
+    fixed_lifetime(lease).map_or(SLOT_TIMEOUT, |lifetime| SLOT_TIMEOUT.min(lifetime / 10))
+}
+
+/// Returns how long a job with the leases `upper` may still wait for a lower lock.
+fn lower_timeout(upper: &Lease) -> Option<Duration> {
+    let left = |lease: &LeaseInner| Some((fixed_lifetime(&lease.options)? / 2).saturating_sub(lease.held_for()));
+    upper.inners().filter_map(left).min()
 }
 
 /// Lengthens `delay` randomly, to spread out the retries of jobs.
