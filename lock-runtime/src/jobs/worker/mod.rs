@@ -239,7 +239,7 @@ impl Worker {
         self.run(None, |_, _| stop).await.map(drop)
     }
 
-    /// Runs jobs until none that this worker can run is due, running or waiting for its lock, here
+    /// Runs jobs until none that this worker can run is due, running or waiting for a lock, here
     /// or in another worker. Use it in a test, or in a process that drains the queue and exits.
     ///
     /// Jobs for later stay in the queue. So do retries that are not due yet, and the jobs behind
