@@ -240,6 +240,10 @@ impl Attribute {
                 Break(cached) => Err(Box::new(NoBody::Cached(cached))),
             };
         }
-        manager.acquire(keys, &self.options).await.map(Some).map_err(refused)
+        manager
+            .acquire_if(keys, &self.options, None)
+            .await
+            .map(Some)
+            .map_err(refused)
     }
 }

@@ -10,7 +10,7 @@ pub(crate) mod thread_default;
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt;
-use std::future::{Future, ready};
+use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -45,7 +45,7 @@ use crate::telemetry;
 use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
 
 /// An acquire in progress. Dropping it releases its locks in the background.
-pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockError>>;
+type PendingAcquire<'a> = BoxFuture<'a, Result<LeaseHandle, LockError>>;
 /// A check that must succeed before a call may use its lock. It runs concurrently with the acquire.
 pub(crate) type Precondition = BoxFuture<'static, Result<(), LockError>>;
 
@@ -312,37 +312,39 @@ impl LockManager {
         unconstrained(shutdown(&self.0, grace)).await;
     }
 
-    /// Starts to acquire a lock, or joins the enclosing body's lease if the call is re-entrant.
-    /// Call this while the calling future is being polled, because the enclosing body's lease is
-    /// visible only during a poll.
-    pub(crate) fn acquire(&self, keys: impl Into<Keys>, options: &CallOptions) -> PendingAcquire {
-        self.acquire_if(keys.into(), options, None)
+    /// Acquires a lock, or joins the enclosing body's lease if the call is re-entrant. The future
+    /// is boxed, because it would otherwise be compiled in each crate that awaits it.
+    pub(crate) fn acquire<'a>(&'a self, keys: impl Into<Keys>, options: &'a CallOptions) -> PendingAcquire<'a> {
+        fn boxed<'a>(manager: &'a LockManager, keys: Keys, options: &'a CallOptions) -> PendingAcquire<'a> {
+            Box::pin(manager.acquire_if(keys, options, None))
+        }
+        boxed(self, keys.into(), options)
     }
 
     /// Like [`acquire`](Self::acquire), but fails if `precondition` fails. A re-entrant
     /// call skips that check.
-    pub(crate) fn acquire_if(
+    pub(crate) async fn acquire_if(
         &self,
         mut keys: Keys,
         options: &CallOptions,
         precondition: Option<Precondition>,
-    ) -> PendingAcquire {
-        let resolved = match self.resolve(&mut keys, options) {
-            Ok(Continue(resolved)) => resolved,
-            Ok(Break(handle)) => return Box::pin(ready(Ok(handle))),
-            Err(error) => return Box::pin(ready(Err(error))),
+    ) -> Result<LeaseHandle, LockError> {
+        let resolved = match self.resolve(&mut keys, options)? {
+            Continue(resolved) => resolved,
+            Break(handle) => return Ok(handle),
         };
-        let (manager, on_conflict) = (Arc::clone(&self.0), options.on_conflict);
-        Box::pin(async move {
-            match manager.acquire(&keys, &resolved, on_conflict, precondition).await? {
-                Acquisition::Lease(handle) => Ok(handle),
-                Acquisition::Cached(_) => Err(LockError::backend(
-                    Some(keys.first().clone()),
-                    "the server sent a cached result that was not requested; please report this",
-                    None,
-                )),
-            }
-        })
+        match self
+            .0
+            .acquire(&keys, &resolved, options.on_conflict, precondition)
+            .await?
+        {
+            Acquisition::Lease(handle) => Ok(handle),
+            Acquisition::Cached(_) => Err(LockError::backend(
+                Some(keys.first().clone()),
+                "the server sent a cached result that was not requested; please report this",
+                None,
+            )),
+        }
     }
 
     /// Validates a call, and adds the namespace to its keys. Returns `Break` if the call joins the
@@ -447,10 +449,10 @@ impl ManagerInner {
         // Opt out of tokio's cooperative budget. If another executor polls this future from inside
         // a tokio task, the budget is never refilled, and tokio's channels could stay pending
         // forever.
-        let acquire = unconstrained(acquirer.acquire(keys, options));
+        let acquire = || unconstrained(acquirer.acquire(keys, options));
         let outcome = match precondition {
-            None => acquire.await,
-            Some(precondition) => Box::pin(acquire_after(precondition, acquire)).await,
+            None => acquire().await,
+            Some(precondition) => Box::pin(acquire_after(precondition, acquire())).await,
         };
         match &outcome {
             Ok(Acquisition::Lease(handle)) => metrics.finish(Ok(handle.inner().granted_at.since_origin())),

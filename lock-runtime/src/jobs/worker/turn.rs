@@ -144,7 +144,7 @@ impl Turn {
             never = self.free_slot_after(FIRST_TRY_TIMEOUT) => match never {},
         };
         match first_try {
-            Err(error) if error.is_conflict() => Ok((self.wait_for_lock(key, options).await?, true)),
+            Err(error) if error.is_conflict() => Ok((self.wait_for_lock(key, options.wait_forever()).await?, true)),
             acquired => Ok((acquired?, false)),
         }
     }
@@ -211,7 +211,7 @@ impl Turn {
             biased;
             never = self.free_slot_after(keeps_slot) => match never {},
             recalled = self.lease.park(&self.job.group) => Err(recalled.map_or_else(RunReport::from, |()| self.returned())),
-            lock = self.manager.acquire(key, &options.wait_forever()) => Ok(lock?),
+            lock = self.manager.acquire(key, &options) => Ok(lock?),
         }
     }
 
