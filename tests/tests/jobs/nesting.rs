@@ -4,7 +4,7 @@ use lock_runtime::jobs::{JobState, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::common::Gate;
 use lock_tests::traces::Traces;
-use lock_tests::{TIMEOUT, each_backend, eventually};
+use lock_tests::{Backend, Proxy, TIMEOUT, each_backend, eventually, on_each_server};
 use tokio::time::sleep;
 
 use crate::functions::ship;
@@ -104,6 +104,30 @@ async fn lower_wait_is_running_and_ends_with_its_worker() {
         lock_tests::common::free_soon(other, "order:7").await;
     })
     .await;
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn death_of_worker_during_lower_wait_uses_no_attempt(backend: Backend) {
+    let server = backend.start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let _courier = hold_key(&locks, "courier").await;
+    let ticket = locks.queue().enqueue(limited(&Shop::new(&locks), 7)).await.unwrap();
+    let mut frozen = Vec::new();
+    // The first death is free for every job, and the third worker finds the second one.
+    for _ in 0..3 {
+        locks.force_release("order:7").await.unwrap();
+        let (order, proxy) = (hold_key(&locks, "order:7").await, Proxy::to(&*server));
+        let replica = LockManager::connect(proxy.url()).await.unwrap();
+        let worker = WorkerTask::start(Shop::new(&replica).worker(&replica).job_ttl(ms(3_000)));
+        lock_tests::until_waited_for(&locks, "order:7").await;
+        drop(order);
+        eventually("the lower wait", TIMEOUT, async || proxy.requests_with("courier") > 0).await;
+        proxy.freeze();
+        worker.abort().await;
+        frozen.push(proxy);
+    }
+    assert_eq!(get_job(&locks, ticket).await.attempts_made(), 0);
 }
 
 #[tokio::test(start_paused = true)]
