@@ -70,14 +70,21 @@ impl OnLost {
     }
 }
 
-/// Who is expected to cancel a body. This decides whether a cancellation logs a warning.
+/// On whose behalf a lock is acquired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StoppedBy {
-    /// The caller drops the call. This is usually an accident, so a warning is logged.
-    Caller,
-    /// This library cancels the bodies of leaders, periodic jobs and queued jobs on purpose, so no
-    /// warning is logged.
-    Library,
+#[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "only workers run jobs"))]
+pub(crate) enum Role {
+    /// A call or a guard of the application. Only its body is cancelled by accident, and only its
+    /// wait keeps a caller waiting. The library starts and stops all others itself.
+    Call,
+    /// The top attribute of a job, which waits without a slot.
+    Job,
+    /// A lower attribute of a job, which waits in the job's slot.
+    LowerLockOfJob,
+    /// `lead` or `campaign`. While it waits, it is a standby.
+    Leader,
+    /// A run of a periodic job.
+    Tick,
 }
 
 /// Who may hold a lock at the same time as this call.
@@ -137,7 +144,7 @@ pub struct CallOptions {
     pub(crate) on_lost: OnLost,
     pub(crate) ttl: Option<Duration>,
     pub(crate) wait: Option<Duration>,
-    job_age: Option<Duration>,
+    head_start: Duration,
     /// How long the call has waited for the locks of the attributes above this one.
     pub(crate) waited_above: Duration,
     pub(crate) backoff: (Duration, Duration),
@@ -147,9 +154,7 @@ pub struct CallOptions {
     pub(crate) reentrant: bool,
     pub(crate) shared: bool,
     pub(crate) permits: Option<u32>,
-    pub(crate) stopped_by: StoppedBy,
-    is_leader: bool,
-    is_tick: bool,
+    pub(crate) role: Role,
 }
 
 /// These methods are `const`, so that the macro can build an attribute's options as a constant.
@@ -165,7 +170,7 @@ impl CallOptions {
             on_lost: OnLost::Abort,
             ttl: None,
             wait: None,
-            job_age: None,
+            head_start: Duration::ZERO,
             waited_above: Duration::ZERO,
             backoff: DEFAULT_BACKOFF,
             renew: Renew::Third,
@@ -174,9 +179,7 @@ impl CallOptions {
             reentrant: false,
             shared: false,
             permits: None,
-            stopped_by: StoppedBy::Caller,
-            is_leader: false,
-            is_tick: false,
+            role: Role::Call,
         }
     }
 
@@ -225,9 +228,9 @@ impl CallOptions {
     /// the lock as with `on_conflict = "retry"`.
     #[cfg(feature = "queue")]
     pub(crate) const fn for_job(mut self, age: Duration) -> Self {
-        self.stopped_by = StoppedBy::Library;
+        self.role = Role::Job;
         self.on_conflict = OnConflict::Retry;
-        self.job_age = Some(age);
+        self.head_start = age;
         self
     }
 
@@ -240,8 +243,7 @@ impl CallOptions {
     /// Adapts the options for leader election: the call waits without a limit, and its body is
     /// dropped when the lease is lost.
     pub(crate) fn lead(mut self, key: &Key) -> Result<Self, LockError> {
-        self.is_leader = true;
-        self.stopped_by = StoppedBy::Library;
+        self.role = Role::Leader;
         if self.wait.is_some_and(|wait| wait != MAX_DURATION) {
             let reason = "leader election always waits indefinitely; remove `wait`";
             return Err(LockError::invalid_option(Some(key), "wait", reason));
@@ -275,8 +277,7 @@ impl CallOptions {
             };
             return Err(LockError::invalid_option(Some(keys.first()), option, reason));
         }
-        (self.on_conflict, self.stopped_by, self.permits) = (OnConflict::Skip, StoppedBy::Library, None);
-        self.is_tick = true;
+        (self.on_conflict, self.role, self.permits) = (OnConflict::Skip, Role::Tick, None);
         Ok(self)
     }
 
@@ -353,8 +354,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) lease: LeaseOptions,
     pub(crate) wait: WaitLimits,
     pub(crate) waited_above: Duration,
-    /// `Some` for a job, which is queued as if its call had begun this much earlier.
-    pub(crate) job_age: Option<Duration>,
+    /// The call is queued as if it had begun this much earlier. This is the age of a job.
+    pub(crate) head_start: Duration,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) mode: LockMode,
     pub(crate) caller: Caller,
@@ -362,8 +363,6 @@ pub(crate) struct ResolvedOptions {
     pub(crate) accepts_result: bool,
     /// True if the call has `permits`, even if its one permit is taken as an exclusive lock.
     pub(crate) wants_permit: bool,
-    /// True for the run of a periodic job.
-    pub(crate) is_tick: bool,
     /// True if the backend is in this process. It has no outages, and loses no notification.
     pub(crate) is_in_process: bool,
 }
@@ -386,7 +385,7 @@ pub(crate) struct LeaseOptions {
     /// The function that holds the lease now. After a hand-off, this can differ from the function
     /// in the lease's `Claim`, which still names the one that acquired the lock from the server.
     pub(crate) function: &'static str,
-    pub(crate) stopped_by: StoppedBy,
+    pub(crate) role: Role,
     /// What a call in this lease's body counts as. A shutdown ends the lease when it refuses those.
     pub(crate) body: Caller,
     pub(crate) ttl: Duration,
@@ -394,8 +393,6 @@ pub(crate) struct LeaseOptions {
     pub(crate) renew_every: Option<Duration>,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) hold_at_least: Option<Duration>,
-    /// True if the call takes part in a leader election (see [`CallOptions::lead`]).
-    pub(crate) is_leader: bool,
     /// True if the call may return once its release is written, without waiting for the reply.
     pub(crate) may_return_early: bool,
 }
@@ -455,7 +452,12 @@ impl CallOptions {
 impl ResolvedOptions {
     /// Returns true if the call may poll less often than a position in a wait queue usually needs.
     pub(crate) fn is_patient(&self) -> bool {
-        self.is_in_process || self.job_age.is_some() || (self.lease.is_leader && self.backoff.1 >= DEFAULT_BACKOFF.1)
+        self.is_in_process
+            || match self.lease.role {
+                Role::Job => true,
+                Role::Leader => self.backoff.1 >= DEFAULT_BACKOFF.1,
+                Role::Call | Role::LowerLockOfJob | Role::Tick => false,
+            }
     }
 
     /// Validates the options and fills in the manager's defaults.
@@ -502,28 +504,25 @@ impl ResolvedOptions {
             lease: LeaseOptions {
                 metrics: LockMetrics::new(options.site.name),
                 function: options.site.function,
-                stopped_by: options.stopped_by,
+                role: options.role,
                 body: Caller::InBody,
                 ttl,
                 renew_every,
                 max_hold: options.max_hold,
                 hold_at_least: options.hold_at_least,
-                is_leader: options.is_leader,
                 // If this call does not wait for the lock, other callers probably do not either.
                 // They would get a conflict if this call returned before its release was applied.
                 may_return_early: options.hold_at_least.is_none()
-                    && (options.job_age.is_some()
-                        || (wait.holder.is_some() && options.stopped_by == StoppedBy::Caller)),
+                    && (options.role == Role::Job || (wait.holder.is_some() && options.role == Role::Call)),
             },
             wait,
             waited_above: options.waited_above,
-            job_age: options.job_age,
+            head_start: options.head_start,
             backoff: options.backoff,
             mode,
             caller: Caller::Outside,
             accepts_result: false,
             wants_permit: options.permits.is_some(),
-            is_tick: options.is_tick,
             is_in_process: false,
         })
     }
@@ -544,156 +543,4 @@ pub(crate) fn check_ttl(ttl: Duration) -> Result<(), String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SECOND: Duration = Duration::from_secs(1);
-
-    fn resolve(options: &CallOptions) -> Result<ResolvedOptions, &'static str> {
-        let resolved = ResolvedOptions::new(options, DEFAULT_TTL, None, &Key::from("k"));
-        resolved.map_err(|error| match error {
-            LockError::InvalidOption { option, .. } => option,
-            other => panic!("{other}"),
-        })
-    }
-
-    fn waits(holder: Duration, backend: Duration) -> WaitLimits {
-        WaitLimits {
-            holder: Some(holder),
-            backend: Some(backend),
-            outage: Duration::MAX,
-        }
-    }
-
-    fn valid(options: CallOptions) -> ResolvedOptions {
-        resolve(&options).unwrap()
-    }
-
-    fn invalid_option(options: CallOptions) -> &'static str {
-        resolve(&options).unwrap_err()
-    }
-
-    #[test]
-    fn unset_options_have_defaults() {
-        let resolved = valid(CallOptions::retry());
-        assert_eq!(resolved.lease.ttl, Duration::from_secs(30));
-        assert_eq!(resolved.wait, waits(SECOND * 35, SECOND * 10));
-        assert_eq!(
-            resolved.backoff,
-            (Duration::from_millis(20), Duration::from_millis(500))
-        );
-        assert_eq!(resolved.lease.renew_every, Some(Duration::from_secs(10)));
-        assert_eq!((resolved.lease.max_hold, resolved.lease.hold_at_least), (None, None));
-    }
-
-    #[test]
-    fn explicit_options_override_defaults() {
-        let options = CallOptions::retry()
-            .ttl(SECOND * 2)
-            .wait(SECOND * 3)
-            .backoff(SECOND, SECOND)
-            .renew_every(SECOND);
-        let resolved = valid(options.max_hold(SECOND * 4).hold_at_least(SECOND * 5));
-        assert_eq!(resolved.lease.ttl, SECOND * 2);
-        assert_eq!(resolved.wait, waits(SECOND * 3, SECOND * 3));
-        assert_eq!(resolved.backoff, (SECOND, SECOND));
-        assert_eq!(resolved.lease.renew_every, Some(SECOND));
-        assert_eq!(
-            (resolved.lease.max_hold, resolved.lease.hold_at_least),
-            (Some(SECOND * 4), Some(SECOND * 5))
-        );
-        assert_eq!(valid(CallOptions::fail().never_renew()).lease.renew_every, None);
-        assert_eq!(CallOptions::fail().continue_when_lost().on_lost, OnLost::Continue);
-        assert!(CallOptions::skip().reentrant().reentrant && !CallOptions::skip().reentrant);
-    }
-
-    #[test]
-    fn only_retry_with_nonzero_wait_waits_for_holder() {
-        let no_wait = WaitLimits {
-            holder: None,
-            backend: None,
-            outage: Duration::MAX,
-        };
-        assert_eq!(valid(CallOptions::fail().wait(SECOND)).wait, no_wait);
-        assert_eq!(valid(CallOptions::retry().wait(Duration::ZERO)).wait, no_wait);
-        let backend = Some(SECOND * 10);
-        assert_eq!(
-            valid(CallOptions::skip().wait(SECOND)).wait,
-            WaitLimits { backend, ..no_wait }
-        );
-    }
-
-    #[test]
-    fn default_wait_outlasts_ttl_of_killed_holder() {
-        let with = |options: &CallOptions, default| {
-            ResolvedOptions::new(options, DEFAULT_TTL, default, &Key::from("k"))
-                .unwrap()
-                .wait
-        };
-        for (ttl, holder) in [(1, 10), (5, 10), (6, 11), (60, 65)] {
-            let options = CallOptions::retry().ttl(SECOND * ttl);
-            assert_eq!(with(&options, None), waits(SECOND * holder, SECOND * 10), "{ttl} s");
-            // The manager's default overrides the built-in one, and the call's `wait` overrides
-            // both.
-            assert_eq!(with(&options, Some(SECOND * 2)), waits(SECOND * 2, SECOND * 2));
-            assert_eq!(with(&options.wait(SECOND), Some(SECOND * 2)), waits(SECOND, SECOND));
-            assert_eq!(with(&options.wait_forever(), None), waits(MAX_DURATION, MAX_DURATION));
-        }
-        assert_eq!(with(&CallOptions::skip(), Some(SECOND * 2)).backend, Some(SECOND * 2));
-        assert_eq!(
-            with(&CallOptions::retry().ttl(MAX_DURATION), None).holder,
-            Some(MAX_DURATION)
-        );
-    }
-
-    #[test]
-    fn option_bounds_are_inclusive() {
-        let nano = Duration::from_nanos(1);
-        valid(CallOptions::fail().ttl(MIN_TTL));
-        assert_eq!(invalid_option(CallOptions::fail().ttl(MIN_TTL - nano)), "ttl");
-        assert_eq!(valid(CallOptions::fail().ttl(MIN_TTL + nano)).lease.ttl, MIN_TTL);
-        valid(CallOptions::fail().ttl(MAX_DURATION));
-        assert_eq!(invalid_option(CallOptions::fail().ttl(MAX_DURATION + SECOND)), "ttl");
-        valid(CallOptions::fail().ttl(SECOND).renew_every(SECOND / 2));
-        assert_eq!(
-            invalid_option(CallOptions::fail().ttl(SECOND).renew_every(SECOND / 2 + nano)),
-            "renew"
-        );
-        valid(CallOptions::fail().renew_every(MIN_RENEW));
-        assert_eq!(
-            invalid_option(CallOptions::fail().renew_every(MIN_RENEW - nano)),
-            "renew"
-        );
-        valid(CallOptions::fail().ttl(SECOND).max_hold(SECOND));
-        assert_eq!(
-            invalid_option(CallOptions::fail().ttl(SECOND).max_hold(SECOND - nano)),
-            "max_hold"
-        );
-        valid(CallOptions::retry().backoff(nano, nano));
-        assert_eq!(
-            invalid_option(CallOptions::retry().backoff(Duration::ZERO, SECOND)),
-            "backoff"
-        );
-        assert_eq!(
-            invalid_option(CallOptions::retry().backoff(SECOND, SECOND - nano)),
-            "backoff"
-        );
-    }
-
-    #[test]
-    fn duration_above_100_years_is_invalid() {
-        let long = MAX_DURATION + Duration::from_nanos(1);
-        // The value of "100years" in the attribute.
-        assert_eq!(MAX_DURATION.as_secs(), 3_155_760_000);
-        valid(
-            CallOptions::retry()
-                .wait(MAX_DURATION)
-                .hold_at_least(MAX_DURATION)
-                .max_hold(MAX_DURATION),
-        );
-        assert_eq!(invalid_option(CallOptions::retry().wait(long)), "wait");
-        assert_eq!(invalid_option(CallOptions::fail().hold_at_least(long)), "hold_at_least");
-        assert_eq!(invalid_option(CallOptions::fail().max_hold(long)), "max_hold");
-        assert_eq!(invalid_option(CallOptions::retry().backoff(SECOND, long)), "backoff");
-    }
-}
+mod tests;

@@ -32,7 +32,7 @@ use crate::holder::StoredLock;
 use crate::key::Keys;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release;
-use crate::options::{LockMode, ResolvedOptions};
+use crate::options::{LockMode, ResolvedOptions, Role};
 use crate::telemetry::Telemetry;
 
 /// A waiter that times out reuses its queue's last refusal as its error, up to this age.
@@ -326,7 +326,7 @@ impl<'a> AcquireCall<'a> {
                 waited: outgoing.waited,
                 max_wait: self.options.wait.holder.unwrap_or_default(),
                 max_result_len: self.options.accepts_result.then_some(SMALL_RESULT_LEN),
-                is_job: self.options.job_age.is_some(),
+                is_job: self.options.lease.role == Role::Job,
                 queue: self.position.as_ref().map(|position| position.request),
             },
             contended: self.contended.keys.clone(),

@@ -12,7 +12,7 @@ use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
 use crate::hold::nesting;
 use crate::key::Keys;
-use crate::options::{ResolvedOptions, StoppedBy};
+use crate::options::{ResolvedOptions, Role};
 use crate::telemetry::stuck::{self, LONG_WAIT};
 
 /// A shorter wait sends nothing to detect a deadlock.
@@ -30,8 +30,7 @@ impl Acquirer {
         // Zero if the wait for an upper lock has already warned.
         let until_long = LONG_WAIT.saturating_sub(options.waited_above);
         // Standbys and jobs are meant to wait.
-        let may_warn =
-            options.wait.holder? > until_long && !until_long.is_zero() && options.lease.stopped_by == StoppedBy::Caller;
+        let may_warn = options.wait.holder? > until_long && !until_long.is_zero() && options.lease.role == Role::Call;
         if !may_warn && nesting::current().is_none() {
             return None;
         }

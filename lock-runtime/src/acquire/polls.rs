@@ -7,7 +7,7 @@ use crate::backend::Coverage;
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, since_of, token_of};
-use crate::options::{DEFAULT_BACKOFF, MAX_DURATION, ResolvedOptions, STANDBY_INTERVAL};
+use crate::options::{DEFAULT_BACKOFF, MAX_DURATION, ResolvedOptions, Role, STANDBY_INTERVAL};
 
 /// The longest poll interval of a waiter that is in the server's wait queue, unless it is patient.
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,12 +35,12 @@ impl Polls {
         Self {
             limits,
             backoff: JitteredBackoff::new(limits.0, limits.1),
-            when_told: match options.job_age {
-                Some(_) => never.map_or(MAX_JOB_INTERVAL, |never| never.1),
-                None if options.lease.is_leader && limits == DEFAULT_BACKOFF => STANDBY_INTERVAL,
-                None => limits.1,
+            when_told: match options.lease.role {
+                Role::Job => never.map_or(MAX_JOB_INTERVAL, |never| never.1),
+                Role::Leader if limits == DEFAULT_BACKOFF => STANDBY_INTERVAL,
+                _ => limits.1,
             },
-            slows_down: options.job_age.is_some() && !options.is_in_process,
+            slows_down: options.lease.role == Role::Job && !options.is_in_process,
             last_holder: (String::new(), BootInstant::NEVER),
         }
     }

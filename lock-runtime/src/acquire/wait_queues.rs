@@ -19,7 +19,7 @@ use crate::backend::{Capabilities, OwnerToken};
 use crate::background::clock::{BootInstant, Clock};
 use crate::holder::StoredLock;
 use crate::key::{Key, hash};
-use crate::options::{LockMode, ResolvedOptions};
+use crate::options::{LockMode, ResolvedOptions, Role};
 use crate::sync::Mutex;
 
 /// Numbers the calls in the order of their arrival.
@@ -131,12 +131,12 @@ impl Waiter {
     /// come would keep it forever.
     pub(super) fn place_to_leave(&self) -> Option<BootInstant> {
         let (name, (since, _)) = self.queue.as_ref()?;
-        let keeps = name.mode == LockMode::Shared || self.options.job_age.is_some() || self.has_skipped_queue;
+        let keeps = name.mode == LockMode::Shared || self.options.lease.role == Role::Job || self.has_skipped_queue;
         (!keeps).then_some(*since)
     }
 
     fn waiting_since(&self) -> BootInstant {
-        self.arrived.minus(self.options.job_age.unwrap_or_default())
+        self.arrived.minus(self.options.head_start)
     }
 
     pub(super) fn queue_name(&self) -> Option<&QueueName> {

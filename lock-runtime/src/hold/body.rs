@@ -17,7 +17,7 @@ use crate::lease::Lease;
 use crate::lease::commits::Commits;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
-use crate::options::{CallOptions, OnLost, StoppedBy};
+use crate::options::{CallOptions, OnLost, Role};
 use crate::shield::scope::ShieldToken;
 
 /// A call that has all of its locks, with everything that exists once for its body.
@@ -80,13 +80,13 @@ impl Body {
         let shield_token = || {
             shield
                 .as_ref()
-                .filter(|_| options.stopped_by == StoppedBy::Caller)
+                .filter(|_| options.role == Role::Call)
                 .map(ShieldToken::new)
         };
         let mut may_run_long = false;
         for lease in hold.own_leases().map(Lease::inner) {
             lease.begin_use(shield_token());
-            may_run_long |= lease.options.max_hold.is_some() || lease.options.is_leader;
+            may_run_long |= lease.options.max_hold.is_some() || lease.options.role == Role::Leader;
         }
         let main = Lease::main_of(hold.own_leases()).map(Lease::inner);
         if let Some(lease) = main.filter(|_| !may_run_long) {
@@ -94,7 +94,7 @@ impl Body {
         }
         let compensated = hold.lease().filter(|_| on_lost == OnLost::Compensate);
         let compensation =
-            compensated.map(|lease| Box::new(Compensation::new(lease, options.site.function, options.stopped_by)));
+            compensated.map(|lease| Box::new(Compensation::new(lease, options.site.function, options.role)));
         // A shield does not protect a lease that was acquired outside it.
         let shield_token = (main.is_some() || compensation.is_some()).then(shield_token).flatten();
         if compensation.is_some() {
@@ -301,7 +301,7 @@ impl Drop for Body {
             // Release first, because the tracing subscriber may be slow.
             self.hold = Hold::default();
             let (lease, function) = (lease.inner(), lease.inner().options.function);
-            if lease.options.stopped_by == StoppedBy::Caller
+            if lease.options.role == Role::Call
                 && lease
                     .context
                     .warnings

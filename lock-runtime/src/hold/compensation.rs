@@ -6,19 +6,19 @@ use super::{Hold, Stage, ambient, nesting};
 use crate::context::warnings::FunctionWarning;
 use crate::lease::Lease;
 use crate::lease::state::LeaseInner;
-use crate::options::{Caller, OnLost, StoppedBy};
+use crate::options::{Caller, OnLost, Role};
 
 /// A function's compensation, for as long as it may be needed.
 pub(super) struct Compensation {
     lease: Lease,
     function: &'static str,
-    stopped_by: StoppedBy,
+    role: Role,
     surrounding: Vec<Lease>,
 }
 
 impl Compensation {
     /// Call this before the body's first poll.
-    pub(super) fn new(lease: &Lease, function: &'static str, stopped_by: StoppedBy) -> Self {
+    pub(super) fn new(lease: &Lease, function: &'static str, role: Role) -> Self {
         let (inner, warning) = (lease.inner(), FunctionWarning::NestedCompensation);
         if ambient::with_holds(|mut holds| holds.any(drops_without_compensation))
             && inner.context.warnings.admit_for(warning, function, inner.clock.now())
@@ -28,7 +28,7 @@ impl Compensation {
         Self {
             lease: lease.clone(),
             function,
-            stopped_by,
+            role,
             surrounding: nesting::surrounding(),
         }
     }
@@ -37,10 +37,10 @@ impl Compensation {
     pub(super) fn report_drop(&self) {
         // A shutdown drops a leader's work at once, before it ends the lease.
         let is_stopped = |lease: &LeaseInner| {
-            lease.looks_lost() || (lease.options.is_leader && lease.context.is_closed_to(Caller::Outside))
+            lease.looks_lost() || (lease.options.role == Role::Leader && lease.context.is_closed_to(Caller::Outside))
         };
         let mut leases = self.lease.inners().chain(self.surrounding.iter().map(Lease::inner));
-        let is_dropped_job = self.stopped_by == StoppedBy::Library && !std::thread::panicking();
+        let is_dropped_job = self.role != Role::Call && !std::thread::panicking();
         if is_dropped_job || leases.any(is_stopped) {
             self.lease
                 .inner()

@@ -20,7 +20,7 @@ use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
-use crate::options::{Caller, OnLost, StoppedBy};
+use crate::options::{Caller, OnLost, Role};
 use crate::shield::scope::Scope;
 
 /// The leases of one call. Dropping it releases them from the bottom up. A clone keeps them held.
@@ -152,7 +152,7 @@ async fn interruption(lease: Lease) -> LockError {
         if nesting::caller(context) != Caller::Outside {
             pending::<()>().await;
         }
-        if inner.options.stopped_by == StoppedBy::Caller {
+        if inner.options.role == Role::Call {
             context.record_refused_call();
         }
     };

@@ -15,7 +15,7 @@ use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
 use crate::lease::release::{self, PendingRelease, Until};
 use crate::lease::state::{LeaseInner, NewLease};
-use crate::options::{LockMode, ResolvedOptions, StoppedBy};
+use crate::options::{LockMode, ResolvedOptions, Role};
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldEnd;
 
@@ -139,7 +139,7 @@ impl LeaseHandle {
             .release_after(HoldEnd::Completed, until)
             .filter(|release| !release.is_done())?;
         let (lease, limit) = (self.inner(), self.inner().context.request_limit());
-        let has_limit = lease.options.stopped_by == StoppedBy::Caller && limit < Duration::MAX;
+        let has_limit = lease.options.role == Role::Call && limit < Duration::MAX;
         let timeout = has_limit.then(|| (Arc::clone(self.background()), lease.clock.now().plus(limit)));
         // After a timeout, the release continues in the background. A failure is already logged.
         Some(async move {
@@ -173,8 +173,8 @@ impl LeaseHandle {
         } else if state == HandleState::Owner {
             // A job that returns may leave a closure to finish, but a leader's closure may never
             // finish.
-            let is_stopped = lease.options.stopped_by == StoppedBy::Library && end != HoldEnd::Completed;
-            if is_stopped || lease.options.is_leader {
+            let is_stopped = lease.options.role != Role::Call && end != HoldEnd::Completed;
+            if is_stopped || lease.options.role == Role::Leader {
                 lease.stop();
             }
             self.active_leases.store_result(&lease)

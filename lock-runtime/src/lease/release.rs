@@ -19,7 +19,7 @@ use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::renewal::explain_loss;
 use crate::lease::state::LeaseInner;
-use crate::options::Caller;
+use crate::options::{Caller, Role};
 use crate::telemetry::metrics::HoldEnd;
 
 /// A lock held for this long is likely to have waiters.
@@ -346,7 +346,7 @@ async fn release(
     written: &[Arc<Notify>],
 ) -> ReleaseOutcome {
     let mut claim = lease.claim.clone();
-    claim.is_contended |= lease.options.is_leader || lease.held_until_release() >= LONG_HOLD;
+    claim.is_contended |= lease.options.role == Role::Leader || lease.held_until_release() >= LONG_HOLD;
     let reply = release_each(leases, &claim, lease.after_release(), lease.options.ttl, begin, written).await;
     let found = match reply {
         Ok(Released::Done | Released::Unconfirmed) => {

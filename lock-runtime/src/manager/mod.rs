@@ -39,7 +39,7 @@ use crate::lease::handle::LeaseHandle;
 use crate::lease::release::Until;
 use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
-use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions, StoppedBy};
+use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions, Role};
 use crate::sync::Mutex;
 use crate::telemetry;
 use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
@@ -458,7 +458,7 @@ impl ManagerInner {
             Ok(Acquisition::Lease(handle)) => metrics.finish(Ok(handle.inner().granted_at.since_origin())),
             Ok(Acquisition::Cached(_)) => metrics.discard(),
             Err(error) => {
-                if matches!(error, LockError::ShutDown { .. }) && options.lease.stopped_by == StoppedBy::Caller {
+                if matches!(error, LockError::ShutDown { .. }) && options.lease.role == Role::Call {
                     self.context.record_refused_call();
                 }
                 metrics.finish(Err(error));

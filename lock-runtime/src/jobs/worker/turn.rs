@@ -23,7 +23,7 @@ use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
 use crate::manager::LockManager;
-use crate::options::{CallOptions, Caller, LeaseOptions, OnLost, StoppedBy};
+use crate::options::{CallOptions, Caller, LeaseOptions, OnLost, Role};
 use crate::sync::Mutex;
 use crate::telemetry::stuck::LONG_WAIT;
 
@@ -159,7 +159,7 @@ impl Turn {
 
     /// A wait that ends without the lock is no failure of the job, which takes another turn later.
     async fn acquire_lower(&self, attribute: &mut Attribute, hold: &mut Hold) -> Result<(), RunReport> {
-        attribute.options.stopped_by = StoppedBy::Library;
+        attribute.options.role = Role::LowerLockOfJob;
         let (keys, function) = (
             Vec::from_iter(attribute.all_keys().cloned()),
             attribute.options.site.function,
