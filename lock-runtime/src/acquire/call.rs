@@ -118,7 +118,7 @@ impl<'a> AcquireCall<'a> {
             cancelled: CancellationToken::new(),
             limits: TimeLimits::new(options.wait, started),
             next_request: started,
-            polls: Polls::new(options),
+            polls: Polls::new(),
             position: None,
             contended: ContendedKeys::default(),
             own_releases: OwnReleases::default(),
@@ -406,7 +406,7 @@ impl<'a> AcquireCall<'a> {
             position_ttl,
             arrival: self.contended.arrival.filter(|_| self.keys.are_several()),
             sleep: if may_sleep {
-                self.polls.sleep(now, subscription.coverage())
+                self.polls.sleep(self.options, now, subscription.coverage())
             } else {
                 Duration::ZERO
             },
@@ -489,9 +489,8 @@ impl<'a> AcquireCall<'a> {
     pub(super) fn wait_or_give_up(&mut self, refusal: &Refusal, timing: Timing) -> Result<(), LockError> {
         self.limits.record_refusal();
         self.contended.record(refusal, timing.latency(), timing.replied);
-        // This poll has still found the position, so a grant that names it comes after the poll.
-        if let Some((position, number)) = self.position.as_mut().zip(refusal.request_number) {
-            position.request.request_number = number;
+        if let Some(position) = &mut self.position {
+            position.record_refusal(refusal, &mut self.polls);
         }
         // A call that waits for all keys stays in the same local queue while its key is held.
         let (queue_key, waits_for) = (self.queue_key(), self.contended.waits_for(self.keys));
@@ -519,7 +518,6 @@ impl<'a> AcquireCall<'a> {
             Some(holder.key_index) == queue_key && (!has_position || position.request.waits_for == waits_for)
         });
         if let Some(position) = position {
-            let coverage = has_position.then(|| position.subscription.coverage());
             // Another call may have joined the queue since the request.
             let may_sleep = self.acquirer.queues.with(|queues| queues.all_are_patient(self.id));
             let sleep = if may_sleep {
@@ -527,7 +525,8 @@ impl<'a> AcquireCall<'a> {
             } else {
                 Duration::ZERO
             };
-            let delay = self.polls.delay(&holder, refusal.turns, timing, coverage, sleep);
+            let position = has_position.then(|| (position.subscription.coverage(), sleep));
+            let delay = self.polls.delay(self.options, &holder, refusal.turns, timing, position);
             self.next_request = timing.replied.plus(delay).min(self.contended.reserves_until());
         }
         Ok(())

@@ -255,6 +255,7 @@ fn merge_refusals(claim: &Claim, mut replies: Vec<StepReply>) -> BackendResult<R
             continue;
         };
         merged.arrival = merged.arrival.or(refusal.arrival);
+        merged.had_position |= refusal.had_position;
         for mut holder in refusal.holders {
             let key = step.keys.all().get(holder.key_index);
             holder.key_index = claim.keys.all().iter().position(|own| Some(own) == key).unwrap_or(0);

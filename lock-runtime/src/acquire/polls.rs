@@ -1,10 +1,10 @@
-//! [`Polls`]: how long a waiter sleeps after a refusal.
+//! [`Polls`]: how long a waiter sleeps after a refusal. [`interval`] has the rules.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::grant::Timing;
 use crate::backend::Coverage;
-use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, since_of, token_of};
 use crate::options::{DEFAULT_BACKOFF, MAX_DURATION, ResolvedOptions, Role, STANDBY_INTERVAL};
@@ -15,106 +15,228 @@ pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest poll interval of a job. A worker may have a thousand jobs that wait.
 const MAX_JOB_INTERVAL: Duration = Duration::from_secs(15);
 
+/// How long a waiter polls like a call after it has missed its turn. Each further miss quadruples
+/// this, until it outlasts the holders. It must end, because a standby may wait for weeks.
+const AFTER_MISSED_TURN: Duration = Duration::from_secs(60);
+
+/// What a waiter remembers of its refusals.
 pub(super) struct Polls {
-    /// The call's option `backoff`. In process, only a notification or an expiry wakes a waiter.
-    limits: (Duration, Duration),
-    backoff: JitteredBackoff,
-    /// The interval while the waiter will be told of the release. A poll then finds only a lost
-    /// notification.
-    when_told: Duration,
-    /// True for a job, while it may poll less often behind one holder.
-    slows_down: bool,
+    /// See [`Wait::polls`].
+    count: u32,
     /// The owner token that the last refusal named, and when a refusal first named it.
     last_holder: (String, BootInstant),
+    missed_turns: u32,
+    last_missed_turn: BootInstant,
+}
+
+/// All that decides how often a waiter polls.
+#[derive(Debug, Clone, Copy)]
+struct Wait {
+    role: Role,
+    backoff: (Duration, Duration),
+    /// `None` if the waiter has no position on the server.
+    coverage: Option<Coverage>,
+    /// True if the holder is another library, which announces no release.
+    has_foreign_holder: bool,
+    /// True if the waiter has recently slept through its turn, so notifications may be lost.
+    has_missed_turn: bool,
+    /// How long the lock has had its current holder, as far as the waiter has seen.
+    behind_holder: Duration,
+    /// The earlier polls, each of which doubles the backoff.
+    polls: u32,
+    /// The number of holds before the waiter's own.
+    turns: u32,
+    latency: Duration,
+}
+
+/// Returns the range from which the time until the next poll is drawn.
+fn interval(wait: Wait) -> RangeInclusive<Duration> {
+    use Coverage::{All, OwnProcess, ThisLibrary};
+
+    let exactly = |interval| interval..=interval;
+    let (shortest, mut longest) = wait.backoff;
+    // Only a standby's backoff may cost it its position.
+    if wait.coverage.is_some() && wait.role != Role::Leader {
+        longest = longest.min(MAX_POLL_INTERVAL);
+    }
+    let backoff = |turns: u32, pause: Duration| {
+        let scaled = |delay: Duration| delay.saturating_mul(turns.saturating_add(1)).max(pause).min(longest);
+        scaled(shortest)..=scaled(shortest.saturating_mul(2_u32.saturating_pow(wait.polls)))
+    };
+    let will_be_told = wait.coverage == Some(All) || (wait.coverage == Some(ThisLibrary) && !wait.has_foreign_holder);
+    let role = if wait.has_missed_turn { Role::Call } else { wait.role };
+    match (role, wait.coverage) {
+        (Role::Job, _) if will_be_told => exactly(MAX_JOB_INTERVAL),
+        // Add no more than a quarter to the wait.
+        (Role::Job, _) => exactly((wait.behind_holder / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)),
+        (Role::Leader, _) if will_be_told && wait.backoff == DEFAULT_BACKOFF => exactly(STANDBY_INTERVAL),
+        (_, Some(All)) => exactly(longest),
+        // A poll in flight delays the reaction to a notification.
+        (_, Some(ThisLibrary)) => backoff(wait.turns, wait.latency * 4),
+        // Polls without a pause would slow a slow server down further.
+        (_, Some(OwnProcess)) => backoff(wait.turns, wait.latency / 2),
+        (_, None) => backoff(0, Duration::ZERO),
+    }
 }
 
 impl Polls {
-    pub(super) fn new(options: &ResolvedOptions) -> Self {
-        let never = options.is_in_process.then_some((MAX_DURATION, MAX_DURATION));
-        let limits = never.unwrap_or(options.backoff);
+    pub(super) fn new() -> Self {
         Self {
-            limits,
-            backoff: JitteredBackoff::new(limits.0, limits.1),
-            when_told: match options.lease.role {
-                Role::Job => never.map_or(MAX_JOB_INTERVAL, |never| never.1),
-                Role::Leader if limits == DEFAULT_BACKOFF => STANDBY_INTERVAL,
-                _ => limits.1,
-            },
-            slows_down: options.lease.role == Role::Job && !options.is_in_process,
+            count: 0,
             last_holder: (String::new(), BootInstant::NEVER),
+            missed_turns: 0,
+            last_missed_turn: BootInstant::NEVER,
         }
     }
 
-    /// Returns the longest interval after a poll at `now`, if only a poll may find the release.
-    fn when_not_told(&self, now: BootInstant) -> Duration {
-        if !self.slows_down {
-            return self.limits.1;
+    /// Records that the server has dropped the waiter's position. It does that if the waiter does
+    /// not react when the lock has room.
+    pub(super) fn record_missed_turn(&mut self, now: BootInstant) {
+        if !self.has_missed_turn(now) {
+            (self.missed_turns, self.last_missed_turn) = (self.missed_turns + 1, now);
         }
-        // Add no more than a quarter to the wait.
-        (now.since(self.last_holder.1) / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)
     }
 
-    /// Returns the next interval of a waiter that has `turns` holds before its own.
-    fn in_queue(&mut self, turns: u32, shortest: Duration) -> Duration {
-        let delay = self.backoff.next().saturating_mul(turns.saturating_add(1));
-        delay.max(shortest).min(self.limits.1)
+    fn has_missed_turn(&self, now: BootInstant) -> bool {
+        let is_recent = |earlier| now.since(self.last_missed_turn) < AFTER_MISSED_TURN * 4_u32.saturating_pow(earlier);
+        self.missed_turns.checked_sub(1).is_some_and(is_recent)
+    }
+
+    /// Describes the wait before a request. It assumes the reply with the longest interval.
+    fn wait(&self, options: &ResolvedOptions, now: BootInstant, coverage: Option<Coverage>) -> Wait {
+        Wait {
+            role: options.lease.role,
+            backoff: options.backoff,
+            coverage,
+            has_foreign_holder: false,
+            has_missed_turn: self.has_missed_turn(now),
+            behind_holder: now.since(self.last_holder.1),
+            polls: u32::MAX,
+            turns: 0,
+            latency: Duration::ZERO,
+        }
     }
 
     /// Returns how much longer than [`MAX_POLL_INTERVAL`] a patient waiter may sleep after a poll.
-    pub(super) fn sleep(&self, now: BootInstant, coverage: Coverage) -> Duration {
-        let longest = match coverage {
-            Coverage::All | Coverage::ThisLibrary => self.when_told,
-            Coverage::OwnProcess => self.when_not_told(now),
-        };
+    pub(super) fn sleep(&self, options: &ResolvedOptions, now: BootInstant, coverage: Coverage) -> Duration {
+        let longest = *interval_on_backend(options, self.wait(options, now, Some(coverage))).end();
         longest.saturating_sub(MAX_POLL_INTERVAL)
     }
 
-    /// `coverage` is `None` if the waiter has no position on the server. `sleep` is what its
-    /// request has announced, and `turns` the number of holds before its own.
+    /// Returns the time until the next poll. If the waiter has a position on the server, `position`
+    /// has the coverage of its subscription, and the sleep that its request has announced.
     pub(super) fn delay(
         &mut self,
+        options: &ResolvedOptions,
         holder: &StoredLock,
         turns: u32,
         timing: Timing,
-        coverage: Option<Coverage>,
-        sleep: Duration,
+        position: Option<(Coverage, Duration)>,
     ) -> Duration {
-        let has_moved = self.last_holder.0 != token_of(&holder.value);
-        if has_moved {
-            // Without notifications, a job that sleeps would miss each of its turns on a busy lock.
-            self.slows_down &= self.last_holder.0.is_empty() || !matches!(coverage, Some(Coverage::OwnProcess));
+        let (coverage, sleep) = position.unzip();
+        if self.last_holder.0 != token_of(&holder.value) {
             self.last_holder = (token_of(&holder.value).to_owned(), timing.replied);
-        }
-        let polls_rarely = self.when_told > self.limits.1;
-        let mut delay = match coverage {
-            Some(Coverage::All) => self.when_told,
-            Some(Coverage::ThisLibrary) if polls_rarely && since_of(&holder.value).is_some() => self.when_told,
-            _ if self.slows_down => self.when_not_told(timing.sent),
-            None => self.backoff.next(),
-            // Pub/sub can fail in silence, so a call still polls. It pauses longer, because a poll
-            // in flight delays the reaction to a notification.
-            Some(Coverage::ThisLibrary) => self.in_queue(turns, timing.latency() * 4),
-            // The lock is kept for this waiter until it polls, so poll fast near the front of a
-            // queue that moves.
-            Some(Coverage::OwnProcess) => {
-                if has_moved {
-                    self.backoff = JitteredBackoff::new(self.limits.0, self.limits.1);
-                }
-                // Polls without a pause would slow a slow server down further.
-                self.in_queue(turns, timing.latency() / 2)
+            // The lock is kept for this waiter until it polls, so poll fast in a queue that moves.
+            if coverage == Some(Coverage::OwnProcess) {
+                self.count = 0;
             }
+        }
+        let wait = Wait {
+            has_foreign_holder: since_of(&holder.value).is_none(),
+            polls: self.count,
+            turns,
+            latency: timing.latency(),
+            ..self.wait(options, timing.sent, coverage)
         };
-        if coverage.is_some() {
-            delay = delay.min(MAX_POLL_INTERVAL + sleep);
+        self.count = self.count.saturating_add(1);
+        let (shortest, longest) = interval_on_backend(options, wait).into_inner();
+        let delay = shortest + longest.saturating_sub(shortest).mul_f64(fastrand::f64());
+        let limits = [
+            sleep.map(|sleep| MAX_POLL_INTERVAL + sleep),
+            // Nothing announces an expiry. Servers round the ttl down to milliseconds.
+            holder.remaining.map(|left| left + Duration::from_millis(1)),
+            // Only a refusal logs the warning about an open tie.
+            holder.tie.as_ref().and_then(|tie| tie.grace_left()),
+        ];
+        limits.into_iter().flatten().fold(delay, Duration::min)
+    }
+}
+
+/// A backend in this process loses no notification, so its waiters never poll.
+fn interval_on_backend(options: &ResolvedOptions, wait: Wait) -> RangeInclusive<Duration> {
+    if options.is_in_process {
+        MAX_DURATION..=MAX_DURATION
+    } else {
+        interval(wait)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Coverage::{All, OwnProcess, ThisLibrary};
+    use Role::{Call, Job, Leader, LowerLockOfJob, Tick};
+
+    use super::*;
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn intervals() {
+        let first = Wait {
+            role: Call, backoff: DEFAULT_BACKOFF, coverage: None, has_foreign_holder: false, has_missed_turn: false,
+            behind_holder: ms(0), polls: 0, turns: 0, latency: ms(0),
+        };
+        let third = Wait { polls: 2, ..first };
+        let after_8s = Wait { polls: 99, behind_holder: ms(8_000), ..first };
+        let after_1h = Wait { behind_holder: ms(3_600_000), ..after_8s };
+        let behind_3 = Wait { turns: 3, ..first };
+        let at_80ms = Wait { latency: ms(80), ..first };
+        let foreign = Wait { has_foreign_holder: true, ..after_8s };
+        let missed = Wait { has_missed_turn: true, ..after_8s };
+        let backoff_9s = Wait { backoff: (ms(9_000), ms(9_000)), ..first };
+        let missed_9s = Wait { has_missed_turn: true, ..backoff_9s };
+
+        let coverages = [Some(All), Some(ThisLibrary), Some(OwnProcess), None];
+        let table = [
+            // In milliseconds, on        PostgreSQL     Redis          a pooler       a store
+            (Call,           first,      [500..=500,     20..=20,       20..=20,       20..=20]),
+            (Call,           third,      [500..=500,     20..=80,       20..=80,       20..=80]),
+            (Call,           after_1h,   [500..=500,     20..=500,      20..=500,      20..=500]),
+            (Call,           behind_3,   [500..=500,     80..=80,       80..=80,       20..=20]),
+            (Call,           at_80ms,    [500..=500,     320..=320,     40..=40,       20..=20]),
+            (Call,           backoff_9s, [500..=500,     500..=500,     500..=500,     9000..=9000]),
+            (Tick,           after_1h,   [500..=500,     20..=500,      20..=500,      20..=500]),
+            (LowerLockOfJob, after_1h,   [500..=500,     20..=500,      20..=500,      20..=500]),
+            (Leader,         after_1h,   [4800..=4800,   4800..=4800,   20..=500,      20..=500]),
+            (Leader,         foreign,    [4800..=4800,   20..=500,      20..=500,      20..=500]),
+            (Leader,         missed,     [500..=500,     20..=500,      20..=500,      20..=500]),
+            (Leader,         backoff_9s, [9000..=9000,   9000..=9000,   9000..=9000,   9000..=9000]),
+            (Leader,         missed_9s,  [9000..=9000,   9000..=9000,   9000..=9000,   9000..=9000]),
+            (Job,            first,      [15000..=15000, 15000..=15000, 500..=500,     500..=500]),
+            (Job,            after_8s,   [15000..=15000, 15000..=15000, 2000..=2000,   2000..=2000]),
+            (Job,            after_1h,   [15000..=15000, 15000..=15000, 15000..=15000, 15000..=15000]),
+            (Job,            foreign,    [15000..=15000, 2000..=2000,   2000..=2000,   2000..=2000]),
+            (Job,            missed,     [500..=500,     20..=500,      20..=500,      20..=500]),
+        ];
+        for (role, wait, row) in table {
+            for (coverage, expected) in coverages.into_iter().zip(row) {
+                let wait = Wait { role, coverage, ..wait };
+                assert_eq!(interval(wait), ms(*expected.start())..=ms(*expected.end()), "{wait:?}");
+            }
         }
-        // Poll again when the holder's ttl ends, plus 1 ms because servers round it down.
-        if let Some(left) = holder.remaining {
-            delay = delay.min(left + Duration::from_millis(1));
+    }
+
+    #[test]
+    fn each_missed_turn_is_remembered_longer() {
+        let (mut polls, mut now) = (Polls::new(), BootInstant::from_nanos(0));
+        for minutes in [1, 4, 16] {
+            assert!(!polls.has_missed_turn(now));
+            polls.record_missed_turn(now);
+            now = now.plus(ms(minutes * 60_000));
+            assert!(polls.has_missed_turn(now.minus(ms(1))));
         }
-        // Also poll when the warning about an open tie is due, because only a refusal logs it.
-        if let Some(left) = holder.tie.as_ref().and_then(|tie| tie.grace_left()) {
-            delay = delay.min(left);
-        }
-        delay
     }
 }

@@ -1,7 +1,8 @@
 //! A call's position in the server's wait queue, and the grants that arrive for it.
 
 use super::grant::{Grant, Timing};
-use crate::backend::{Claim, Fences, Notification, QueueRequest, Subscription};
+use super::polls::Polls;
+use crate::backend::{Claim, Fences, Notification, QueueRequest, Refusal, Subscription};
 use crate::background::clock::BootInstant;
 use crate::options::LeaseOptions;
 
@@ -14,6 +15,16 @@ pub(super) struct Position {
 }
 
 impl Position {
+    pub(super) fn record_refusal(&mut self, refusal: &Refusal, polls: &mut Polls) {
+        if self.request.request_number > 1 && !refusal.had_position {
+            polls.record_missed_turn(self.sent);
+        }
+        // This poll has still found the position, so a grant that names it comes after the poll.
+        if let Some(number) = refusal.request_number {
+            self.request.request_number = number;
+        }
+    }
+
     /// Returns the grant in `notification`, or `None` if it has no usable one.
     pub(super) fn grant(&self, notification: Notification, now: BootInstant, options: &LeaseOptions) -> Option<Grant> {
         let Notification::Granted { fence, request_number } = notification else {

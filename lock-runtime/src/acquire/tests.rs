@@ -28,6 +28,7 @@ use crate::options::{CallOptions, Caller, DEFAULT_TTL};
 const LONG: Duration = Duration::from_secs(100);
 const BUSY: Acquired = Acquired::Refused(Refusal {
     turns: 0,
+    had_position: false,
     request_number: None,
     holders: Vec::new(),
     arrival: None,

@@ -108,6 +108,8 @@ pub(crate) struct Refusal {
     pub(crate) request_number: Option<u64>,
     /// How many holds of other waiters come before the claim's, or 0 if the server does not say.
     pub(crate) turns: u32,
+    /// True if the claim was in a wait queue when the request arrived.
+    pub(crate) had_position: bool,
 }
 
 impl Acquired {

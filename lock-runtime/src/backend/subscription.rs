@@ -31,8 +31,7 @@ pub(crate) trait Subscription: Send {
 }
 
 /// Whose releases a subscription currently hears of. Only a poll finds the others.
-#[derive(Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL has `All`"))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Coverage {
     All,
     /// Other clients of the server may release a lock without a notification.

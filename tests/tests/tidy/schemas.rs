@@ -10,6 +10,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (14, "6a986be2b15bcd1c"),
     (15, "36651e7ae8406db1"),
     (16, "ca52f5c68cfe27ec"),
+    (17, "2d47ce229c452a36"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

@@ -306,7 +306,7 @@ async fn waiter_with_outage_timeout_sends_own_request_if_reply_is_overdue() {
 fn waiter_without_notifications_polls_fast_while_holder_changes() {
     fastrand::seed(7);
     let options = waiting(LONG).backoff(ms(10), ms(400));
-    let mut polls = Polls::new(&crate::options::ResolvedOptions::new(&options, LONG, None, &Key::from("k")).unwrap());
+    let (mut polls, options) = (Polls::new(), resolved(&options));
     let now = crate::background::clock::Clock::Real.now();
     let timing = crate::acquire::grant::Timing {
         sent: now,
@@ -317,25 +317,16 @@ fn waiter_without_notifications_polls_fast_while_holder_changes() {
             value: token.to_owned(),
             ..StoredLock::unknown(None)
         };
-        polls.delay(&holder, 0, timing, Some(Coverage::OwnProcess), Duration::ZERO)
+        polls.delay(
+            &options,
+            &holder,
+            0,
+            timing,
+            Some((Coverage::OwnProcess, Duration::ZERO)),
+        )
     };
     assert!((0..20).map(|_| delay("first")).max() > Some(ms(100)));
     assert_eq!(["second", "third"].map(delay), [ms(10); 2]);
-}
-
-#[test]
-fn subscribed_call_polls_fast_only_near_front_of_queue() {
-    let options = waiting(LONG).backoff(ms(10), ms(400));
-    let options = crate::options::ResolvedOptions::new(&options, LONG, None, &Key::from("k")).unwrap();
-    let now = crate::background::clock::Clock::Real.now();
-    let timing = crate::acquire::grant::Timing {
-        sent: now,
-        replied: now,
-    };
-    let holder = StoredLock::new(claim("token").value.text(), None);
-    assert!(crate::holder::since_of(&holder.value).is_some());
-    let delay = |turns| Polls::new(&options).delay(&holder, turns, timing, Some(Coverage::ThisLibrary), Duration::ZERO);
-    assert_eq!([0, 3, 99].map(delay), [ms(10), ms(40), ms(400)]);
 }
 
 /// The release of the waiter's claim starts after the removal, and must be the last word on it.
@@ -351,37 +342,4 @@ async fn removed_waiter_is_no_longer_successor_of_release() {
     assert!(successor.waiter.upgrade().is_some());
     let _removed = acquirer.queues.with(|queues| queues.remove_if(|_| true));
     assert!(successor.waiter.upgrade().is_none());
-}
-
-#[cfg(feature = "queue")]
-#[test]
-fn job_slows_down_unless_it_could_miss_its_turns() {
-    let options = CallOptions::retry().wait(LONG).for_job(ms(0));
-    let options = crate::options::ResolvedOptions::new(&options, LONG, None, &Key::from("k")).unwrap();
-    for (coverage, slows_down_again) in [(Coverage::ThisLibrary, true), (Coverage::OwnProcess, false)] {
-        let mut polls = Polls::new(&options);
-        let mut delay = |token: &str, seconds: u64| {
-            let now = crate::background::clock::BootInstant::from_nanos(seconds * 1_000_000_000);
-            let (timing, sleep) = (
-                crate::acquire::grant::Timing {
-                    sent: now,
-                    replied: now,
-                },
-                polls.sleep(now, coverage),
-            );
-            polls.delay(
-                &StoredLock::new(token.to_owned(), None),
-                0,
-                timing,
-                Some(coverage),
-                sleep,
-            )
-        };
-        assert_eq!(
-            [0, 8, 100].map(|seconds| delay("first", seconds)),
-            [500, 2_000, 15_000].map(ms)
-        );
-        assert!(delay("second", 115) <= ms(500));
-        assert_eq!(delay("second", 130) > ms(500), slows_down_again);
-    }
 }

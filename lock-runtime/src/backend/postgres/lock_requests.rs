@@ -222,6 +222,8 @@ pub(super) enum AcquireReply {
     Refused {
         refusals: Vec<Lock>,
         request_number: Option<u64>,
+        #[serde(default)]
+        had_position: bool,
     },
     Cached {
         #[serde(rename = "cached")]
@@ -244,6 +246,7 @@ impl AcquireReply {
             Self::Refused {
                 refusals,
                 request_number,
+                had_position,
             } => {
                 let holder = |lock: Lock| {
                     Some(StoredLock {
@@ -256,6 +259,7 @@ impl AcquireReply {
                     holders: refusals.into_iter().map(holder).collect::<Option<_>>()?,
                     arrival: None,
                     request_number,
+                    had_position,
                 }))
             }
             Self::Cached { result, .. } => Some(Acquired::Cached(result.map(Into::into))),

@@ -38,7 +38,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 16,
+    version: 17,
     sql: SCHEMA,
 };
 

@@ -45,8 +45,17 @@ pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquir
             free_permits: u32::try_from(*free_permits).map_err(|_| unexpected(reply))?,
         },
         (b"cached", record) => Acquired::Cached(record.first().and_then(text).map(Into::into)),
-        (b"refused" | UNQUEUED, [Value::Int(arrival), Value::Int(turns), holders @ ..]) => Acquired::Refused(Refusal {
+        (
+            b"refused" | UNQUEUED,
+            [
+                Value::Int(arrival),
+                Value::Int(turns),
+                Value::Int(positions),
+                holders @ ..,
+            ],
+        ) => Acquired::Refused(Refusal {
             request_number: None,
+            had_position: *positions > 0,
             turns: u32::try_from(*turns).map_err(|_| unexpected(reply))?,
             holders: holders
                 .chunks(3)

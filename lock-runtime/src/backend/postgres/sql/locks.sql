@@ -378,7 +378,7 @@ END $$;
 -- - for a grant: `fence`, `free_permits` (semaphores only), and `old_snapshot` (the pid of a
 --   session that blocks VACUUM, if any)
 -- - for a refusal: `refusals`, which says for each lock that refuses who blocks it and for how
---   long, and the `request_number` that a grant will name
+--   long, the `request_number` that a grant will name, and whether the claim `had_position`
 -- - for a cached result: `cached`, and `result` unless it is longer than `max_result_len`
 -- - if another application has locked a row that the request needs: `is_blocked`
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
@@ -389,6 +389,7 @@ DECLARE
   lock_name text;
   used text[];
   arrival timestamptz;
+  had_position boolean;
   refusal jsonb;
   refusals jsonb := '[]';
   cached text;
@@ -423,8 +424,9 @@ BEGIN
     -- Reuse the claim's arrival time from a wait queue that it is already in. With the same time in
     -- every queue, all queues put claims in the same order. Otherwise two multi-lock claims could
     -- each be first in a different queue, and wait for each other.
-    arrival := coalesce((SELECT min(since) FROM waiter WHERE name = ANY (used) AND token = own),
-      clock - from_ms((request->'waited_ms')::bigint), 'infinity');
+    SELECT coalesce(min(since), clock - from_ms((request->'waited_ms')::bigint), 'infinity'),
+      bool_or((until > clock) IS NOT FALSE) IS TRUE
+    INTO arrival, had_position FROM waiter WHERE name = ANY (used) AND token = own;
     FOREACH lock_name IN ARRAY used LOOP
       refusals := refusals || coalesce(conflict(request, lock_name, arrival, clock), '[]');
     END LOOP;
@@ -452,7 +454,7 @@ BEGIN
     RETURN jsonb_build_object('cached', true, 'result',
       CASE WHEN octet_length(cached) <= (request->'max_result_len')::numeric THEN cached END);
   ELSIF refusals <> '[]' THEN
-    RETURN jsonb_build_object('refusals', refusals, 'request_number',
+    RETURN jsonb_build_object('refusals', refusals, 'had_position', had_position, 'request_number',
       (SELECT request_number FROM waiter WHERE name = names->>0 AND token = own));
   ELSIF used IS NOT NULL THEN
     WITH gone AS (DELETE FROM waiter WHERE name = ANY (used) AND token = own RETURNING name)

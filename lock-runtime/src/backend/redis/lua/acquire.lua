@@ -4,8 +4,8 @@
 -- and for a call with `once` its cached result. Returns one of:
 -- - {'granted', first fencing token, free permits}
 -- - {'cached', result}, without the result if it is longer than `max_result_len`
--- - {'refused', arrival time, turns ahead}, then index, remaining ms and value for each lock that
---   refuses
+-- - {'refused', arrival time, turns ahead, positions that the claim had}, then index, remaining ms
+--   and value for each lock that refuses
 -- - the same with 'unqueued', if the claim could not get its position
 local claim = claim_of(ARGV[1])
 local ttl_ms, fences, waited_us, max_result_len = unpack(ARGV, 2, 5)
@@ -15,7 +15,7 @@ local waiter = ARGV[9] and {unpack(ARGV, 9)}
 local count = math.floor((#KEYS - 1) / 3)
 local stream, result_key = unpack(KEYS, 3 * count + 1)
 
-local locks = {}
+local locks, positions = {}, 0
 for i = 1, count do
   local lock = read_lock(KEYS[3 * i - 2], KEYS[3 * i - 1], KEYS[3 * i], stream, waiter and claim.token)
   if lock.error then
@@ -27,6 +27,7 @@ for i = 1, count do
     adopt_grant(lock, claim)
   end
   locks[i], arrival = lock, arrival or own and own.since
+  positions = positions + (own and 1 or 0)
 end
 claim.since = arrival or (waiter or waited_us ~= '0') and select(2, now()) - waited_us or math.huge
 
@@ -51,7 +52,7 @@ local function blocker(lock)
   return oldest_holder(lock.value, lock.holders, lock.mode and now(), 8), left
 end
 
-local refusal = {'refused', waiter and claim.since or 0, 0}
+local refusal = {'refused', waiter and claim.since or 0, 0, positions}
 for index, lock in ipairs(locks) do
   lock.refuses = not is_holder(lock, claim) and not fits(lock, claim)
   if lock.refuses then
@@ -62,7 +63,7 @@ for index, lock in ipairs(locks) do
   end
 end
 
-if refusal[4] or only_looks then
+if refusal[5] or only_looks then
   for index, lock in ipairs(locks) do
     local has_left = false
     if waiter and (only_key or index) == index and (lock.refuses or entry_of(lock, claim)) then

@@ -14,7 +14,7 @@ if not set or set.err then
     return held
   end
   if held and token_of(held) ~= token_of(value) then
-    return {'refused', 0, 0, 0, redis.call('PTTL', lock), held}
+    return {'refused', 0, 0, 0, 0, redis.call('PTTL', lock), held}
   end
   if set then
     return set
