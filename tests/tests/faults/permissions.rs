@@ -167,10 +167,14 @@ async fn documented_acl_suffices_for_shared_permits_and_multi_key() {
     assert_nothing_denied(&server);
 }
 
-/// Asserts that the server denied no command.
+/// Asserts that the server denied no command, except the optional PING.
 fn assert_nothing_denied(server: &RedisServer) {
     let denied = server.cli(&["ACL", "LOG"]);
-    assert!(denied.is_empty(), "{denied}");
+    assert_eq!(
+        denied.matches("reason").count(),
+        denied.matches("\nping\n").count(),
+        "{denied}"
+    );
 }
 
 #[tokio::test]

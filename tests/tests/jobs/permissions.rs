@@ -33,6 +33,8 @@ async fn least_privileged(server: &RedisServer) -> LockManager {
         .unwrap();
     // Clear the ACL log, because the optional `INFO` that is sent on connect may have been denied.
     server.cli(&["ACL", "LOG", "RESET"]);
+    // So would the optional `PING` be, if the test is slow.
+    server.cli(&["ACL", "SETUSER", "locker", "+ping"]);
     locks
 }
 

@@ -48,7 +48,7 @@ async fn assert_lifecycle(one: LockManager, two: LockManager, servers: &[RedisSe
     guard.release().await.unwrap();
 }
 
-/// Asserts that the server denied no command, except optional ones of the connect checks.
+/// Asserts that the server denied no command, except the optional ones.
 fn assert_nothing_denied(server: &RedisServer) {
     let log = server.cli(&["ACL", "LOG"]);
     let mut lines = log.lines();
@@ -58,7 +58,9 @@ fn assert_nothing_denied(server: &RedisServer) {
             denied.extend(lines.next().map(str::to_lowercase));
         }
     }
-    denied.retain(|command| !["info", "config", "config|get", "role", "client|setinfo"].contains(&command.as_str()));
+    denied.retain(|command| {
+        !["info", "config", "config|get", "role", "client|setinfo", "ping"].contains(&command.as_str())
+    });
     assert!(denied.is_empty(), "{denied:?}");
 }
 

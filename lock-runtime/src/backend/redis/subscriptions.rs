@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use redis::aio::{PubSub, PubSubSink};
+use redis::aio::{PubSub, PubSubSink, PubSubStream};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, interval_at, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use super::client::endpoint::ServerLocator;
@@ -224,14 +224,27 @@ fn log_disconnected(reason: &str) {
     tracing::debug!(reason, "not subscribed to lock releases; waiters poll instead");
 }
 
-/// How often to check for an idle connection, and close it.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often to check that the connection is still needed, and still answers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Receives messages until the connection breaks or there are no waiters.
-async fn receive(subscriptions: &Subscriptions, connection: PubSub, mut failover_epoch: Option<watch::Receiver<u64>>) {
-    let (mut sink, mut messages) = connection.split();
+async fn receive(subscriptions: &Subscriptions, connection: PubSub, failover_epoch: Option<watch::Receiver<u64>>) {
+    let (sink, messages) = connection.split();
+    tokio::select! {
+        biased;
+        () = until_unused_or_silent(subscriptions, sink.clone()) => {}
+        () = until_broken(subscriptions, sink, messages, failover_epoch) => {}
+    }
+}
+
+async fn until_broken(
+    subscriptions: &Subscriptions,
+    mut sink: PubSubSink,
+    mut messages: PubSubStream,
+    mut failover_epoch: Option<watch::Receiver<u64>>,
+) {
     let mut subscribed = BTreeSet::new();
-    let mut idle_checks = interval_at(Instant::now() + IDLE_CHECK_INTERVAL, IDLE_CHECK_INTERVAL);
     let mut has_changes = true;
     loop {
         if std::mem::take(&mut has_changes) && !update_subscriptions(subscriptions, &mut sink, &mut subscribed).await {
@@ -253,7 +266,20 @@ async fn receive(subscriptions: &Subscriptions, connection: PubSub, mut failover
             () = subscriptions.changed.notified() => has_changes = true,
             // Reconnect to the new master.
             () = failed_over => return,
-            _ = idle_checks.tick() => if subscriptions.channels.lock().is_empty() { return },
+        }
+    }
+}
+
+/// TCP keepalive is not enough, because a proxy may keep a dead connection open.
+async fn until_unused_or_silent(subscriptions: &Subscriptions, mut sink: PubSubSink) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if subscriptions.channels.lock().is_empty() {
+            return;
+        }
+        // An error is an answer too: the Redis user may lack permission for PING.
+        if timeout(PING_TIMEOUT, sink.ping::<redis::Value>()).await.is_err() {
+            return log_disconnected("the connection has stopped answering");
         }
     }
 }
