@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::TryFutureExt;
 use futures_util::future::{OptionFuture, try_join, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::{FutureExt, TryFutureExt};
 use serde_json::Value;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
@@ -28,9 +29,8 @@ use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REP
 
 /// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
-/// The pause between the cancel requests of `Connection::abandon`. A request cancels only the
-/// statement that is running. The pause lets the next statement start, so that the next request can
-/// cancel it.
+/// The pause between two cancel requests. A request cancels only the statement that is running, and
+/// the pause lets the next one start.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Checks whether one of this library's statements has been running for over 50 ms, in the server
@@ -75,7 +75,7 @@ pub(super) struct Connection {
     is_unconfirmed: Arc<AtomicBool>,
     /// Reads and writes the stream.
     _driver: AbortOnDropHandle<()>,
-    /// Cancelled when the connection breaks, or a batcher gives it up.
+    /// Cancelled when the connection breaks.
     pub(super) closed: CancellationToken,
 }
 
@@ -273,21 +273,20 @@ impl Connection {
         failure
     }
 
-    /// Cancels the given number of running statements in the background, then closes the
-    /// connection. Closing alone is not enough: a server process that waits for a synchronous
-    /// standby does not notice that its client has left. Each reconnect would then leave a process
-    /// behind, until `max_connections` is exhausted.
-    pub(super) fn abandon(self, statements: usize) {
-        tokio::spawn(timeout(REPLY_TIMEOUT, async move {
-            for _ in 0..statements {
+    /// Cancels the given number of running statements in a task, which keeps the connection open.
+    ///
+    /// Closing alone is not enough: a server process that waits for a synchronous standby does not
+    /// notice that its client has left. Each reconnect would then leave a process behind, until
+    /// `max_connections` is exhausted.
+    pub(super) fn cancel_statements(self: Arc<Self>, count: usize) -> JoinHandle<()> {
+        let cancel_all = async move {
+            for _ in 0..count {
                 cancel(&self.client, &self.endpoint).await.ok()?;
                 sleep(CANCEL_INTERVAL).await;
             }
-            // This `drop` makes the async block capture all of `self`, not just the two fields used
-            // above. That keeps the connection open until the statements are cancelled.
-            drop(self);
             Some(())
-        }));
+        };
+        tokio::spawn(timeout(REPLY_TIMEOUT, cancel_all).map(drop))
     }
 }
 

@@ -1,7 +1,7 @@
-//! Opens the sessions of a manager, and lets its batchers share one while the server refuses more.
+//! Opens the sessions of a manager.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join3;
@@ -10,29 +10,14 @@ use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
-use super::error::{is_login_refused, no_reply};
+use super::error::no_reply;
 use super::lock_requests::Request;
 use super::schema;
 use super::statements::Batch;
 use super::subscriptions::Subscriptions;
 use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendResult};
-use crate::background::backoff::JitteredBackoff;
-use crate::background::clock::Clock;
-use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
-use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
-use crate::sync::Mutex;
-
-const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
-
-/// What a session is for. A batcher without a session borrows the first one in this order.
-#[derive(Clone, Copy)]
-pub(super) enum Purpose {
-    Locks,
-    Renewals,
-    Jobs,
-}
 
 #[derive(Default)]
 pub(super) struct Connector {
@@ -50,9 +35,6 @@ pub(super) struct Connector {
     pub(super) data_loss_epoch: watch::Sender<u64>,
     /// True once a login has succeeded.
     pub(super) has_connected: AtomicBool,
-    /// The session that each [`Purpose`] uses now.
-    pub(super) sessions: [watch::Sender<Weak<Connection>>; 3],
-    pub(super) sharing_warnings: Mutex<LogThrottle>,
 }
 
 impl Connector {
@@ -64,24 +46,6 @@ impl Connector {
         let timeout = self.endpoints.first().and_then(|endpoint| endpoint.connect_timeout);
         let is_first = !self.has_connected.load(Ordering::Relaxed);
         timeout.filter(|_| is_first).unwrap_or_default()
-    }
-
-    /// Returns an open session after a failed login. Unless the server has refused that, the
-    /// session may be dead, and only a renewal has nothing to gain from a quick error.
-    pub(super) fn borrow(&self, purpose: Purpose, failure: &BackendError) -> Option<Arc<Connection>> {
-        let may_borrow = matches!(purpose, Purpose::Renewals) || is_login_refused(failure);
-        let mut sessions = self.sessions.iter().filter_map(|session| session.borrow().upgrade());
-        sessions.find(|session| may_borrow && !session.closed.is_cancelled())
-    }
-
-    pub(super) fn warn_of_sharing(&self, reason: &str) {
-        if self.sharing_warnings.lock().is_due(Clock::Real.now()) {
-            tracing::warn!(
-                reason,
-                "could not open another connection to PostgreSQL, so locks, renewals and jobs share the open \
-                 sessions, and can delay each other"
-            );
-        }
     }
 
     pub(super) async fn connect(&self) -> BackendResult<Connection> {
@@ -112,7 +76,7 @@ impl Connector {
             Ok(Ok(())) => Ok(connection),
             Ok(Err(failure)) => Err(connection.explain(failure)),
             Err(_) => {
-                connection.abandon(1);
+                Arc::new(connection).cancel_statements(1);
                 Err(no_reply(Applied::No))
             }
         }
@@ -142,27 +106,6 @@ impl Connector {
         schema::CURRENT.install(connection).await?;
         let (_, registered, prepared) = begin().await;
         registered.and(prepared)
-    }
-
-    /// Opens a connection to replace `stalled`. Does not return while the server is still running a
-    /// request from `stalled`.
-    pub(super) async fn replacement(&self, stalled: &Connection) -> Connection {
-        let mut delays = JitteredBackoff::new(PROBE_BACKOFF.0, PROBE_BACKOFF.1);
-        loop {
-            if let Ok(connection) = self.connect().await {
-                // Abandon `stalled` only after two checks find its statement not running. A busy
-                // server may start the statement just after the first check.
-                let mut was_idle = false;
-                while let Ok(Ok(is_slow)) = timeout(OPEN_TIMEOUT, connection.is_server_slow(stalled)).await {
-                    sleep(if is_slow { STALL_TIMEOUT.1 } else { STALL_GRACE }).await;
-                    if was_idle && !is_slow {
-                        return connection;
-                    }
-                    was_idle = !is_slow;
-                }
-            }
-            sleep(delays.next()).await;
-        }
     }
 }
 

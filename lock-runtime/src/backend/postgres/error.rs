@@ -126,17 +126,34 @@ fn is_unsupported_certificate(error: &Error) -> bool {
     }
 }
 
-pub(super) fn is_lock_timeout(failure: &BackendError) -> bool {
-    client_error(failure).and_then(Error::code) == Some(&SqlState::LOCK_NOT_AVAILABLE)
+/// How far the cause of a statement's error reaches.
+pub(super) enum Scope {
+    /// Another session would fare no better, as with a timeout or a full disk.
+    Statement,
+    /// A new session may help, for example because a `credentials` function gives it another role.
+    Unknown,
+    /// The session is broken or read-only, or the next login must create the schema.
+    Session,
+}
+
+pub(super) fn scope_of(failure: &BackendError) -> Scope {
+    // Bad data, a constraint, a deadlock, resources, limits, a lock timeout, a statement timeout,
+    // and a RAISE.
+    const OF_STATEMENT: [&str; 8] = ["22", "23", "40", "53", "54", "55", "57014", "P0"];
+    // The connection, a read-only session, a lost prepared statement, no schema, and a shutdown.
+    const OF_SESSION: [&str; 5] = ["08", "25", "26", "3F", "57P"];
+    let error = client_error(failure).and_then(Error::as_db_error);
+    let error = error.filter(|error| error.parsed_severity() == Some(Severity::Error));
+    match error.map(|error| error.code().code()) {
+        Some("42501") if failure.kind.is_final() => Scope::Statement,
+        Some(code) if OF_STATEMENT.iter().any(|class| code.starts_with(class)) => Scope::Statement,
+        Some(code) if !OF_SESSION.iter().any(|class| code.starts_with(class)) => Scope::Unknown,
+        _ => Scope::Session,
+    }
 }
 
 pub(super) fn is_server_full(failure: &BackendError) -> bool {
     client_error(failure).and_then(Error::code) == Some(&SqlState::TOO_MANY_CONNECTIONS)
-}
-
-/// Returns true if the server or a pooler has answered a login with an error.
-pub(super) fn is_login_refused(failure: &BackendError) -> bool {
-    client_error(failure).and_then(Error::code).is_some()
 }
 
 fn client_error(failure: &BackendError) -> Option<&Error> {

@@ -13,6 +13,7 @@ use super::Database;
 use super::error::unreadable_reply;
 use super::job_requests::{self, Envelope, Found, Job, Leased, Request};
 use super::json::millis;
+use super::pool::Kind;
 use super::statements::Encoded;
 use crate::backend::BackendFuture;
 #[cfg(feature = "__admin")]
@@ -49,16 +50,19 @@ impl PostgresJobBackend {
     }
 
     fn query<T: DeserializeOwned + 'static>(&self, request: Request<'_>, timeout: Duration) -> Reply<T> {
-        Box::pin(self.database.jobs.request(self.encode(request, &[]), timeout))
+        Box::pin(
+            self.database
+                .pool
+                .request(Kind::Read, self.encode(request, &[]), timeout),
+        )
     }
 
     /// Sends a request that modifies jobs. All such requests of a namespace take the same advisory
     /// lock, so the server runs them one at a time.
     fn change<T: DeserializeOwned + 'static>(&self, request: Request<'_>, timeout: Duration) -> Reply<T> {
         self.database.sweep_if_due();
-        let mut request = self.encode(request, &[&self.channel]);
-        request.locks_queue = true;
-        Box::pin(self.database.jobs.request(request, timeout))
+        let request = self.encode(request, &[&self.channel]);
+        Box::pin(self.database.pool.request(Kind::JobChange, request, timeout))
     }
 }
 
@@ -100,9 +104,8 @@ impl JobBackend for PostgresJobBackend {
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {
         let request = self.encode(Request::HasUnfinished { key: group }, &[]);
-        // Use the `locks` connection: an application's call is waiting for this check, so it must
-        // not queue behind worker requests or job listings.
-        Box::pin(self.database.locks.request(request, timeout))
+        // A call is waiting for this check, so it must not queue behind workers or listings.
+        Box::pin(self.database.pool.request(Kind::Lock, request, timeout))
     }
 
     fn lease(&self, request: &LeaseJobsRequest, timeout: Duration) -> Reply<LeasedJobs> {

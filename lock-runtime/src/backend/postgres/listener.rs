@@ -4,14 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
 
-use super::batcher::Batcher;
 use super::connection::{Connection, OPEN_TIMEOUT};
-use super::connector::{Connector, Purpose};
+use super::connector::Connector;
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply};
 use super::lock_requests::Request;
+use super::pool::{Kind, Pool};
 use crate::backend::{Applied, BackendResult};
 use crate::background::backoff::JitteredBackoff;
 
@@ -19,12 +20,12 @@ const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Dura
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives notifications until the future is dropped.
-pub(super) async fn run(connector: Arc<Connector>, renewals: Arc<Batcher>) {
+pub(super) async fn run(connector: Arc<Connector>, pool: Arc<Pool>) {
     loop {
         let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
         // Other requests report the failures of the main URL.
         let mut must_warn = connector.direct.is_some();
-        while let Err(failure) = listen(&connector, &renewals).await {
+        while let Err(failure) = listen(&connector, &pool).await {
             if std::mem::take(&mut must_warn) {
                 tracing::warn!(
                     reason = failure.reason,
@@ -39,14 +40,14 @@ pub(super) async fn run(connector: Arc<Connector>, renewals: Arc<Batcher>) {
 }
 
 /// Listens until the session ends. Returns an error if it could not begin.
-async fn listen(connector: &Connector, renewals: &Batcher) -> BackendResult<()> {
+async fn listen(connector: &Connector, pool: &Pool) -> BackendResult<()> {
     connector.topics.until_subscribed().await;
     if let Some(endpoints) = &connector.direct {
         return listen_directly(connector, endpoints).await;
     }
     // The server notifies a session only between its statements, and renewals wait for nobody.
-    renewals.connect(OPEN_TIMEOUT * 3).await?;
-    let mut session = connector.sessions[Purpose::Renewals as usize].subscribe();
+    pool.connect(Kind::Renewal, OPEN_TIMEOUT * 3).await?;
+    let mut session = pool.renewal_session.subscribe();
     let connection = session.borrow().upgrade().ok_or_else(|| no_reply(Applied::No))?;
     // A pooler accepts LISTEN, but then lends the server's session to other clients.
     if connection.is_pooled {
@@ -57,9 +58,9 @@ async fn listen(connector: &Connector, renewals: &Batcher) -> BackendResult<()> 
         drop(connection);
         return std::future::pending().await;
     }
-    // If the session is dead or read-only, the batcher then replaces it.
+    // If the session is dead or read-only, the pool then replaces it.
     let namespace = connector.namespace.as_deref();
-    let ping = || drop(renewals.send(Request::Register { namespace }.into(), OPEN_TIMEOUT));
+    let ping = || drop(pool.send(Kind::Renewal, Request::Register { namespace }.into(), OPEN_TIMEOUT));
     begin(connector, &connection).await.inspect_err(|_| ping())?;
     let listening = Arc::downgrade(&connection);
     drop(connection);
@@ -69,9 +70,9 @@ async fn listen(connector: &Connector, renewals: &Batcher) -> BackendResult<()> 
             () = until_ping(connector) => ping(),
         }
     }
-    if let Some(borrowed) = listening.upgrade().filter(|session| !session.closed.is_cancelled()) {
-        // If this fails, notifications only arrive twice.
-        drop(timeout(OPEN_TIMEOUT, borrowed.client.batch_execute("UNLISTEN *")).await);
+    if let Some(previous) = listening.upgrade() {
+        // The first poll sends this. The session may be silent, so do not wait for the reply.
+        drop(previous.client.batch_execute("UNLISTEN *").now_or_never());
     }
     Ok(())
 }

@@ -1,6 +1,5 @@
 //! Locks in PostgreSQL (`postgres://`). Each operation is a request to a function in `sql/`.
 
-mod batcher;
 mod cancel;
 mod connection;
 mod connector;
@@ -15,6 +14,7 @@ mod listener;
 pub(crate) mod lock_requests;
 mod parameters;
 mod password_file;
+mod pool;
 pub(crate) mod schema;
 mod ssl_mode;
 mod statements;
@@ -31,10 +31,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::batcher::{Batcher, PendingReply};
-use self::connector::{Connector, Purpose};
+use self::connector::Connector;
 use self::endpoint::Endpoint;
 use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
+use self::pool::{Kind, PendingReply, Pool};
 use self::statements::Encoded;
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::net::credentials::Credentials;
@@ -73,14 +73,8 @@ pub(crate) struct PostgresBackend {
 
 struct Database {
     connector: Arc<Connector>,
-    /// Runs acquires and releases. They share a connection, so that a release never overtakes its
-    /// acquire.
-    locks: Batcher,
+    pool: Arc<Pool>,
     acquires: Semaphore,
-    /// Runs renewals and deletes expired rows. These requests never wait for other transactions.
-    renewals: Arc<Batcher>,
-    /// Runs the requests that can be slow: those for jobs, and listings.
-    jobs: Batcher,
     /// The task that runs `LISTEN`. The first subscription starts it.
     listener: OnceLock<AbortOnDropHandle<()>>,
     releases: ReleaseRetries,
@@ -119,7 +113,9 @@ impl Database {
             background.spawn(async move {
                 let mut cursor = Some("-infinity".to_owned());
                 while let Some(from) = cursor {
-                    let sweep = database.renewals.request(Request::Sweep { from }.into(), REPLY_TIMEOUT);
+                    let sweep = database
+                        .pool
+                        .request(Kind::Renewal, Request::Sweep { from }.into(), REPLY_TIMEOUT);
                     cursor = sweep.await.ok().flatten();
                 }
             });
@@ -160,10 +156,8 @@ impl PostgresBackend {
             ..Connector::default()
         });
         let database = Database {
-            locks: Batcher::new(&connector, Purpose::Locks),
+            pool: Arc::new(Pool::new(&connector)),
             acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
-            renewals: Arc::new(Batcher::new(&connector, Purpose::Renewals)),
-            jobs: Batcher::new(&connector, Purpose::Jobs),
             releases: ReleaseRetries::new(connector.background.clone()),
             connector,
             listener: OnceLock::new(),
@@ -196,8 +190,9 @@ impl PostgresBackend {
             let delay = LOGIN_RETRY_DELAY.mul_f64(0.5 + fastrand::f64());
             ((may_recover || error::is_server_full(error)) && !retries.left().is_zero()).then_some(delay)
         };
-        let connect = async |batcher: &Batcher| retry(&deadline, policy, || batcher.connect(deadline.left())).await;
-        try_join(connect(&self.database.locks), connect(&self.database.renewals)).await?;
+        let pool = &self.database.pool;
+        let connect = async |kind: Kind| retry(&deadline, policy, || pool.connect(kind, deadline.left())).await;
+        try_join(connect(Kind::Lock), connect(Kind::Renewal)).await?;
         Ok(())
     }
 
@@ -211,7 +206,7 @@ impl PostgresBackend {
         let deadline = self.deadline(timeout)?;
         let _permit = admit(&self.database.acquires, &deadline).await?;
         let acquire = Request::Acquire(Acquire::new(claim, request)).into();
-        *in_flight = InFlight::Request(self.database.locks.send(acquire, deadline.left())?);
+        *in_flight = InFlight::Request(self.database.pool.send(Kind::Lock, acquire, deadline.left())?);
         let InFlight::Request(pending) = in_flight else {
             return Err(runtime_ended());
         };
@@ -246,7 +241,7 @@ impl PostgresBackend {
             .map(|next| Box::new(Acquire::of_successor(claim.name(), &next)));
         let mut request = Encoded::from(Request::Release(request));
         request.written = release.written;
-        let reply = self.database.locks.request(request, timeout);
+        let reply = self.database.pool.request(Kind::Lock, request, timeout);
         reply.map(|status| match status? {
             Status::Done => Ok(Released::Done),
             Status::Missing => Ok(Released::Missing),
@@ -260,7 +255,7 @@ impl PostgresBackend {
         request: Request<'_>,
         timeout: Duration,
     ) -> BackendFuture<'static, T> {
-        Box::pin(self.database.locks.request(request.into(), timeout))
+        Box::pin(self.database.pool.request(Kind::Lock, request.into(), timeout))
     }
 
     /// Sends an operator's request, and retries transient errors until `timeout`.
@@ -277,9 +272,9 @@ impl PostgresBackend {
             // Do not retry a write that may have run: the retry could delete a newer lock or cached
             // result.
             let may_repeat = |error: &BackendError| !is_write || error.applied != Applied::Unknown;
-            let batcher = if is_slow { &database.jobs } else { &database.locks };
+            let kind = if is_slow { Kind::Read } else { Kind::Lock };
             retry_transient_if(&deadline, may_repeat, || {
-                batcher.request(request.clone(), deadline.left())
+                database.pool.request(kind, request.clone(), deadline.left())
             })
             .await
         })
@@ -384,7 +379,10 @@ impl Backend for PostgresBackend {
         let request = Request::Renew {
             leases: leases.collect(),
         };
-        let reply = self.database.renewals.request::<Vec<Status>>(request.into(), timeout);
+        let reply = self
+            .database
+            .pool
+            .request::<Vec<Status>>(Kind::Renewal, request.into(), timeout);
         renewed_together(reply.map(move |reply| match reply {
             Ok(replies) => replies.into_iter().map(read).collect(),
             Err(failure) => claims.iter().map(|_| Err(failure.without_source())).collect(),
@@ -403,7 +401,7 @@ impl Backend for PostgresBackend {
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         let connector = &self.database.connector;
         if let Some(background) = connector.background.get() {
-            let run = || listener::run(Arc::clone(connector), Arc::clone(&self.database.renewals));
+            let run = || listener::run(Arc::clone(connector), Arc::clone(&self.database.pool));
             let listen = || AbortOnDropHandle::new(background.spawn(run()));
             self.database.listener.get_or_init(listen);
         }

@@ -19,13 +19,11 @@ pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
 
 #[derive(Clone, Default)]
 pub(super) struct Encoded {
-    /// The request as JSON. Empty for `Batcher::connect`, which sends nothing.
+    /// The request as JSON. Empty for `Pool::connect`, which sends nothing.
     pub(super) json: String,
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
-    /// Requests that lock the job queue get their own batches, so that no listing holds that lock.
-    pub(super) locks_queue: bool,
-    /// Notified when the request has been written to the socket. If set, the batcher sends the
+    /// Notified when the request has been written to the socket. If set, the pool sends the
     /// request without delay.
     pub(super) written: Option<Arc<Notify>>,
     /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
@@ -98,7 +96,7 @@ impl Batch {
         }
     }
 
-    /// Makes the server wait only briefly for the batch's advisory locks.
+    /// Makes the server wait only briefly for the locks that the batch needs.
     pub(super) fn mark_shared(&mut self) {
         self.json = self.json.replacen('{', r#"{"is_shared":true,"#, 1);
     }

@@ -1,0 +1,153 @@
+//! [`Pool`]: the three sessions of a manager.
+//!
+//! Requests wait in a [`queue`] for each purpose. Those that arrive while a statement is running
+//! are batched into the next one. They share one disk flush, so a few sessions do the work of many.
+//! The [`dispatcher`] decides which [`session`] a batch takes, and when a session is closed.
+
+mod dispatcher;
+mod queue;
+mod recovery;
+mod session;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use self::dispatcher::Dispatcher;
+use self::queue::Queued;
+use super::connection::Connection;
+use super::connector::Connector;
+use super::error::{no_reply, unreadable_reply};
+use super::json;
+use super::statements::Encoded;
+use crate::backend::net::resolver::Resolver;
+use crate::backend::{Applied, BackendError, BackendResult, runtime_ended};
+use crate::background::runtime::Deadline;
+
+pub(super) struct Pool {
+    connector: Arc<Connector>,
+    /// The channel to the task that owns the sessions. The first request spawns that task, and
+    /// dropping this sender stops it.
+    requests: OnceLock<mpsc::UnboundedSender<Queued>>,
+    /// The session that renewals take now.
+    pub(super) renewal_session: watch::Sender<Weak<Connection>>,
+}
+
+/// Requests of one kind are sent in order, and share a batch only with each other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// An acquire, a release, or another short request that a call waits for.
+    Lock,
+    /// A renewal, or another request that never waits for other transactions.
+    Renewal,
+    /// A request that takes the advisory lock of the job queue.
+    JobChange,
+    /// A count or a listing, which can be slow. Its caller must repeat it after a transient error.
+    Read,
+}
+
+/// What a session is opened for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Locks,
+    Renewals,
+    Jobs,
+}
+
+impl Kind {
+    fn purpose(self) -> Purpose {
+        match self {
+            Self::Lock => Purpose::Locks,
+            Self::Renewal => Purpose::Renewals,
+            Self::JobChange | Self::Read => Purpose::Jobs,
+        }
+    }
+}
+
+/// A handle to await the reply to a request that is queued in a [`Pool`] or running on the
+/// server.
+pub(crate) struct PendingReply {
+    resolver: Resolver,
+    deadline: Deadline,
+    is_taken: Arc<AtomicBool>,
+    reply: oneshot::Receiver<BackendResult<Value>>,
+}
+
+impl Pool {
+    pub(super) fn new(connector: &Arc<Connector>) -> Self {
+        Self {
+            renewal_session: watch::Sender::default(),
+            connector: Arc::clone(connector),
+            requests: OnceLock::new(),
+        }
+    }
+
+    /// Queues a request, which is sent even if nobody awaits the reply.
+    pub(super) fn send(&self, kind: Kind, request: Encoded, timeout: Duration) -> BackendResult<PendingReply> {
+        let background = self.connector.background.get().ok_or_else(runtime_ended)?;
+        let requests = self.requests.get_or_init(|| {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            background.spawn(Dispatcher::new(&self.connector, self.renewal_session.clone()).run(receiver));
+            sender
+        });
+        let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
+        let deadline = Deadline::after(&background, timeout);
+        let request = Queued {
+            kind,
+            request,
+            timeout,
+            is_taken: Arc::clone(&is_taken),
+            reply: sender,
+        };
+        requests.send(request).map_err(|_| runtime_ended())?;
+        Ok(PendingReply {
+            resolver: self.connector.resolver.clone(),
+            deadline,
+            is_taken,
+            reply,
+        })
+    }
+
+    /// Waits until there is a session for this kind of request.
+    pub(super) async fn connect(&self, kind: Kind, timeout: Duration) -> BackendResult<()> {
+        self.request(kind, Encoded::default(), timeout).await
+    }
+
+    /// Queues a request immediately, rather than when the future is first polled.
+    pub(super) fn request<T: DeserializeOwned>(
+        &self,
+        kind: Kind,
+        request: Encoded,
+        timeout: Duration,
+    ) -> impl Future<Output = BackendResult<T>> + use<T> {
+        reply(self.send(kind, request, timeout))
+    }
+}
+
+async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> BackendResult<T> {
+    pending?.wait().await
+}
+
+impl PendingReply {
+    /// Waits for the reply. This is cancel safe, and also works outside a tokio runtime.
+    pub(super) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
+        match self.deadline.limit(&mut self.reply).await {
+            Ok(Ok(reply)) => json::decode(reply?).ok_or_else(unreadable_reply),
+            _ if self.withdraw() => {
+                let failure = no_reply(Applied::NotSent);
+                let reason = self.resolver.slow_lookup().unwrap_or(failure.reason);
+                Err(BackendError { reason, ..failure })
+            }
+            _ => Err(no_reply(Applied::Unknown)),
+        }
+    }
+
+    /// Cancels the request if it is still unsent. Returns false if it is too late.
+    pub(super) fn withdraw(&self) -> bool {
+        !self.is_taken.swap(true, Ordering::AcqRel)
+    }
+}
