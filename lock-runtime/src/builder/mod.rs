@@ -195,7 +195,8 @@ impl LockManagerBuilder {
     /// connection with it, to be notified of releases immediately.
     ///
     /// Behind a pooler and without this URL, waiters poll for the lock. Without a pooler you do not
-    /// need it.
+    /// need it. If a test notification does not arrive through this URL, the manager logs a
+    /// warning, and works as if it were not set.
     ///
     /// ```
     /// use lock_runtime::LockManager;

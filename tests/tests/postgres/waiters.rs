@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
 use lock_tests::process::{Piped, command};
-use lock_tests::{Fixture, TIMEOUT, spawn, within};
+use lock_tests::{Fixture, TIMEOUT, eventually, spawn, within};
 
 use crate::support::*;
 
@@ -100,6 +100,33 @@ async fn waiter_behind_pooler_listens_only_with_notifications_url() {
     assert_eq!(proxy.requests_with("LISTEN"), 0);
     let direct = fixture.builder().notifications_url(database.direct_url());
     assert!(delay(&fixture, &direct.connect().await.unwrap()).await < SECOND / 4);
+}
+
+#[tokio::test]
+async fn notifications_url_that_delivers_nothing_is_reported_and_not_used() {
+    let (traces, other_database) = (
+        lock_tests::traces::Traces::of_process(),
+        lock_test_postgres::TestDatabase::new(),
+    );
+    let warnings = || traces.warnings("`notifications_url` delivers no notifications").len();
+    let fixture = Fixture::pgbouncer().await;
+    let (pooled, direct) = (fixture.url().to_owned(), fixture.database().unwrap().direct_url());
+    let leader = hold(fixture.manager(), "leader").await;
+    for (url, notifications_url) in [(&pooled, &pooled), (&pooled, &other_database.url()), (&direct, &pooled)] {
+        let builder = LockManager::builder().url(url).notifications_url(notifications_url);
+        let (locks, before) = (builder.connect().await.unwrap(), warnings());
+        let standby = locks.lock("leader").campaign().unwrap();
+        eventually("the warning", TIMEOUT, async || warnings() > before).await;
+        // It may rely on notifications only if the main URL delivers them.
+        let is_asleep = if *url == direct { "t" } else { "f" };
+        eventually("the standby's position", TIMEOUT, async || {
+            sql(&fixture, "SELECT is_asleep FROM distributed_lock.waiter") == is_asleep
+        })
+        .await;
+        standby.resign().await;
+        locks.shutdown(TIMEOUT).await;
+    }
+    drop(leader);
 }
 
 #[tokio::test]

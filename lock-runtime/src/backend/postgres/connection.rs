@@ -17,6 +17,7 @@ use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Row, SimpleQueryMessage, Statement};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use uuid::Uuid;
 
 use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
@@ -32,6 +33,10 @@ pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// The pause between two cancel requests. A request cancels only the statement that is running, and
 /// the pause lets the next one start.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The channel of test notifications. It is not that of the real ones, because a pooler leaves a
+/// `LISTEN` behind in a session that the application uses.
+pub(super) const PROBE_CHANNEL: &str = "distributed_lock_probe";
 
 /// Checks whether one of this library's statements has been running for over 50 ms, in the server
 /// process `$1`, or in any process of this database if `$1` is NULL.
@@ -77,6 +82,10 @@ pub(super) struct Connection {
     _driver: AbortOnDropHandle<()>,
     /// Cancelled when the connection breaks.
     pub(super) closed: CancellationToken,
+    /// The payload of a test notification for this connection.
+    probe: Uuid,
+    /// Cancelled when that notification arrives.
+    pub(super) probed: CancellationToken,
 }
 
 impl Connection {
@@ -118,10 +127,13 @@ impl Connection {
         let (warned, subscribers) = (Arc::clone(&is_unconfirmed), Arc::clone(topics));
         let closed = CancellationToken::new();
         let open = closed.clone().drop_guard();
+        let (probe, probed) = (Uuid::new_v4(), CancellationToken::new());
+        let arrived = probed.clone();
         let driver = async move {
             let _open = open;
             while let Some(Ok(message)) = poll_fn(|context| messages.poll_message(context)).await {
                 match message {
+                    AsyncMessage::Notification(message) if message.payload().parse() == Ok(probe) => arrived.cancel(),
                     AsyncMessage::Notification(message) => {
                         subscribers.deliver(serde_json::from_str(message.payload()).unwrap_or_default());
                     }
@@ -170,6 +182,8 @@ impl Connection {
             is_unconfirmed,
             _driver: driver,
             closed,
+            probe,
+            probed,
         })
     }
 
@@ -211,6 +225,17 @@ impl Connection {
         send("NOTIFY distributed_lock").await?;
         let result = reads_from_standby().await;
         send("ROLLBACK").await.and(result)
+    }
+
+    /// Sends a test notification, which cancels `receiver.probed` if it arrives.
+    pub(super) async fn send_probe_to(&self, receiver: &Self) -> BackendResult<()> {
+        let (query, payload) = (
+            format!("SELECT pg_notify('{PROBE_CHANNEL}', $1)"),
+            receiver.probe.to_string(),
+        );
+        query_primary(&self.client, &query, &[(&payload, Type::TEXT)])
+            .await
+            .map(drop)
     }
 
     pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> BackendResult<T> {

@@ -1,13 +1,14 @@
 //! Receives the notifications of other processes (`LISTEN`). One session of a manager does that,
 //! because PostgreSQL wakes every listening session of the database for each notification.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Connection, OPEN_TIMEOUT};
+use super::connection::{Connection, OPEN_TIMEOUT, PROBE_CHANNEL};
 use super::connector::Connector;
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply};
@@ -16,94 +17,191 @@ use super::pool::{Kind, Pool};
 use crate::backend::{Applied, BackendResult};
 use crate::background::backoff::JitteredBackoff;
 
+const CHANNEL: &str = "distributed_lock";
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a test notification may take to arrive, after the server has confirmed it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delays before a `notifications_url` that has delivered nothing is tried again.
+const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 
 /// Receives notifications until the future is dropped.
 pub(super) async fn run(connector: Arc<Connector>, pool: Arc<Pool>) {
+    let listener = Listener { connector, pool };
+    let Some(endpoints) = &listener.connector.direct else {
+        listener.follow_renewals().await;
+        return tracing::info!(
+            "PostgreSQL is behind a pooler, so waiting calls poll for the lock; to avoid polling, set \
+             `notifications_url` to a URL that bypasses the pooler"
+        );
+    };
     loop {
-        let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
-        // Other requests report the failures of the main URL.
-        let mut must_warn = connector.direct.is_some();
-        while let Err(failure) = listen(&connector, &pool).await {
-            if std::mem::take(&mut must_warn) {
-                tracing::warn!(
-                    reason = failure.reason,
-                    "could not connect to `notifications_url`, so waiting calls poll for the lock"
-                );
-            }
-            sleep(delays.next()).await;
-        }
-        connector.topics.set_listening(false);
+        // Until the second URL has delivered a notification, behave as if there were none.
+        let connection = tokio::select! {
+            connection = listener.open_direct(endpoints) => connection,
+            never = listener.follow_renewals().then(|()| pending()) => never,
+        };
+        listener.listen_directly(connection).await;
         sleep(RECONNECT_BACKOFF.0).await;
     }
 }
 
-/// Listens until the session ends. Returns an error if it could not begin.
-async fn listen(connector: &Connector, pool: &Pool) -> BackendResult<()> {
-    connector.topics.until_subscribed().await;
-    if let Some(endpoints) = &connector.direct {
-        return listen_directly(connector, endpoints).await;
+struct Listener {
+    connector: Arc<Connector>,
+    pool: Arc<Pool>,
+}
+
+impl Listener {
+    /// Listens on the session that renewals take. The server notifies a session only between its
+    /// statements, and renewals wait for nobody.
+    ///
+    /// Returns if there is a pooler. It accepts `LISTEN`, but then lends the server's session to
+    /// other clients.
+    async fn follow_renewals(&self) {
+        let mut delays = backoff(RECONNECT_BACKOFF);
+        loop {
+            self.connector.topics.until_subscribed().await;
+            // Other requests report the failures of the main URL.
+            if let Ok(connection) = self.renewal_session().await {
+                if connection.is_pooled {
+                    return;
+                }
+                if self.listen_beside_renewals(connection).await.is_ok() {
+                    delays = backoff(RECONNECT_BACKOFF);
+                }
+            }
+            sleep(delays.next()).await;
+        }
     }
-    // The server notifies a session only between its statements, and renewals wait for nobody.
-    pool.connect(Kind::Renewal, OPEN_TIMEOUT * 3).await?;
-    let mut session = pool.renewal_session.subscribe();
-    let connection = session.borrow().upgrade().ok_or_else(|| no_reply(Applied::No))?;
-    // A pooler accepts LISTEN, but then lends the server's session to other clients.
-    if connection.is_pooled {
-        tracing::info!(
-            "PostgreSQL is behind a pooler, so waiting calls poll for the lock; to avoid polling, set \
-             `notifications_url` to a URL that bypasses the pooler"
+
+    async fn renewal_session(&self) -> BackendResult<Arc<Connection>> {
+        self.pool.connect(Kind::Renewal, OPEN_TIMEOUT * 3).await?;
+        let session = self.pool.renewal_session.borrow().upgrade();
+        session.ok_or_else(|| no_reply(Applied::No))
+    }
+
+    /// Listens until renewals take another session. Returns an error if it could not begin.
+    async fn listen_beside_renewals(&self, connection: Arc<Connection>) -> BackendResult<()> {
+        let mut session = self.pool.renewal_session.subscribe();
+        let _listening = Listening::begin(&self.connector, connection)
+            .await
+            .inspect_err(|_| self.ping())?;
+        loop {
+            tokio::select! {
+                _ = session.changed() => return Ok(()),
+                () = self.until_ping() => self.ping(),
+            }
+        }
+    }
+
+    /// Makes the pool replace the renewals' session if it is silent or read-only.
+    fn ping(&self) {
+        let namespace = self.connector.namespace.as_deref();
+        drop(
+            self.pool
+                .send(Kind::Renewal, Request::Register { namespace }.into(), OPEN_TIMEOUT),
         );
-        drop(connection);
-        return std::future::pending().await;
     }
-    // If the session is dead or read-only, the pool then replaces it.
-    let namespace = connector.namespace.as_deref();
-    let ping = || drop(pool.send(Kind::Renewal, Request::Register { namespace }.into(), OPEN_TIMEOUT));
-    begin(connector, &connection).await.inspect_err(|_| ping())?;
-    let listening = Arc::downgrade(&connection);
-    drop(connection);
-    loop {
-        tokio::select! {
-            _ = session.changed() => break,
-            () = until_ping(connector) => ping(),
+
+    /// Pings only when a subscriber polls anyway, so that a serverless database can sleep.
+    async fn until_ping(&self) {
+        sleep(PING_INTERVAL).await;
+        self.connector.topics.used.notified().await;
+    }
+
+    /// Returns a connection to `notifications_url` on which a notification has arrived.
+    async fn open_direct(&self, endpoints: &[Endpoint]) -> Connection {
+        let (mut after_failure, mut after_silence) = (backoff(RECONNECT_BACKOFF), backoff(PROBE_BACKOFF));
+        let mut reported = None;
+        loop {
+            self.connector.topics.until_subscribed().await;
+            let Ok(sender) = self.renewal_session().await else {
+                sleep(after_failure.next()).await;
+                continue;
+            };
+            let (problem, reason, delay) = match self.probe_direct(endpoints, sender).await {
+                Ok(Some(connection)) => return connection,
+                Ok(None) => (
+                    "`notifications_url` delivers no notifications, so it is not used; point it at the database of \
+                     `url`, without a pooler in between",
+                    None,
+                    after_silence.next(),
+                ),
+                Err(failure) => (
+                    "could not connect to `notifications_url`, so waiting calls may have to poll for the lock",
+                    Some(failure.reason),
+                    after_failure.next(),
+                ),
+            };
+            if reported.replace(problem) != Some(problem) {
+                tracing::warn!(reason, "{problem}");
+            }
+            sleep(delay).await;
         }
     }
-    if let Some(previous) = listening.upgrade() {
-        // The first poll sends this. The session may be silent, so do not wait for the reply.
-        drop(previous.client.batch_execute("UNLISTEN *").now_or_never());
-    }
-    Ok(())
-}
 
-async fn listen_directly(connector: &Connector, endpoints: &[Endpoint]) -> BackendResult<()> {
-    let connection = Connection::open(endpoints, &connector.topics, OPEN_TIMEOUT * 2).await?;
-    begin(connector, &connection).await?;
-    while connection
-        .closed
-        .run_until_cancelled(until_ping(connector))
-        .await
-        .is_some()
-    {
-        // A demoted primary may stay up, but sends no more notifications.
-        let is_read_only = connection.select("SELECT current_setting('transaction_read_only')::bool");
-        if !matches!(timeout(OPEN_TIMEOUT, is_read_only).await, Ok(Ok(false))) {
-            break;
+    /// Returns `None` if a test notification does not arrive. It is sent through the main URL,
+    /// because a session gets its own ones even behind a pooler, or in the wrong database.
+    async fn probe_direct(&self, endpoints: &[Endpoint], sender: Arc<Connection>) -> BackendResult<Option<Connection>> {
+        let connection = Connection::open(endpoints, &self.connector.topics, OPEN_TIMEOUT * 2).await?;
+        listen(&connection, PROBE_CHANNEL).await?;
+        in_time(sender.send_probe_to(&connection))
+            .await
+            .inspect_err(|_| self.ping())?;
+        let arrived = timeout(PROBE_TIMEOUT + connection.round_trip, connection.probed.cancelled()).await;
+        Ok(arrived.is_ok().then_some(connection))
+    }
+
+    /// Listens until the connection fails.
+    async fn listen_directly(&self, connection: Connection) {
+        let connection = Arc::new(connection);
+        let Ok(_listening) = Listening::begin(&self.connector, Arc::clone(&connection)).await else {
+            return;
+        };
+        while connection.closed.run_until_cancelled(self.until_ping()).await.is_some() {
+            // A demoted primary may stay up, but sends no more notifications.
+            let is_read_only = connection.select("SELECT current_setting('transaction_read_only')::bool");
+            if !matches!(in_time(is_read_only).await, Ok(false)) {
+                return;
+            }
         }
     }
-    Ok(())
 }
 
-async fn begin(connector: &Connector, connection: &Connection) -> BackendResult<()> {
-    let reply = timeout(OPEN_TIMEOUT, connection.client.batch_execute("LISTEN distributed_lock")).await;
-    reply.map_err(|_| no_reply(Applied::No))?.map_err(classify)?;
-    connector.topics.set_listening(true);
-    Ok(())
+/// Tells the subscribers that notifications arrive, until it is dropped.
+struct Listening<'a> {
+    connector: &'a Connector,
+    connection: Arc<Connection>,
 }
 
-/// Pings only when a subscriber polls anyway, so that a serverless database can sleep.
-async fn until_ping(connector: &Connector) {
-    sleep(PING_INTERVAL).await;
-    connector.topics.used.notified().await;
+impl<'a> Listening<'a> {
+    async fn begin(connector: &'a Connector, connection: Arc<Connection>) -> BackendResult<Self> {
+        let listening = Self { connector, connection };
+        listen(&listening.connection, CHANNEL).await?;
+        connector.topics.set_listening(true);
+        Ok(listening)
+    }
+}
+
+impl Drop for Listening<'_> {
+    fn drop(&mut self) {
+        if self.connector.topics.is_listening() {
+            self.connector.topics.set_listening(false);
+        }
+        // The first poll sends this. If it fails, notifications only arrive twice.
+        drop(self.connection.client.batch_execute("UNLISTEN *").now_or_never());
+    }
+}
+
+async fn listen(connection: &Connection, channel: &str) -> BackendResult<()> {
+    let statement = format!("LISTEN {channel}");
+    in_time(async { connection.client.batch_execute(&statement).await.map_err(classify) }).await
+}
+
+async fn in_time<T>(query: impl Future<Output = BackendResult<T>>) -> BackendResult<T> {
+    timeout(OPEN_TIMEOUT, query).await.map_err(|_| no_reply(Applied::No))?
+}
+
+fn backoff((shortest, longest): (Duration, Duration)) -> JitteredBackoff {
+    JitteredBackoff::new(shortest, longest)
 }
