@@ -303,12 +303,13 @@ impl JobState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueCounts {
-    /// Jobs in [`JobState::Due`].
+    /// Jobs in [`JobState::Due`], and running jobs whose worker has been gone for longer than its
+    /// `job_ttl`. Those are listed as running until another worker finds them.
     pub due: u64,
     /// Jobs in [`JobState::Retrying`].
     pub retrying: u64,
-    /// Jobs in [`JobState::Running`]. A job counts until the server has its outcome, so this can
-    /// exceed the workers' total concurrency.
+    /// Jobs in [`JobState::Running`] that have a worker. A job counts until the server has its
+    /// outcome, so this can exceed the workers' total concurrency.
     pub running: u64,
     /// Jobs in [`JobState::Unsupported`].
     pub unsupported: u64,

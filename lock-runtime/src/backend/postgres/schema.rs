@@ -38,7 +38,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 17,
+    version: 18,
     sql: SCHEMA,
 };
 

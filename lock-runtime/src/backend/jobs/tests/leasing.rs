@@ -35,6 +35,18 @@ pub(in crate::backend) async fn repeated_request_leases_same_jobs(fixture: Store
     assert_eq!(fixture.counts().await, [0, 0, 3, 0]);
 }
 
+pub(in crate::backend) async fn job_with_expired_lease_counts_as_due(fixture: StoreFixture) {
+    fixture.due("with a worker").await;
+    fixture.lease_one().await;
+    assert_eq!(fixture.count().await.counts.oldest_due, None);
+    let id = fixture.due("abandoned").await;
+    fixture.abandon(id).await;
+    fixture.after(SHORT).await;
+    assert_eq!(fixture.counts().await, [1, 0, 1, 0]);
+    assert!(fixture.count().await.counts.oldest_due >= Some(SHORT));
+    assert_eq!(fixture.record(id).await.state, JobState::Running);
+}
+
 pub(in crate::backend) async fn first_lease_expiry_does_not_count_as_attempt(fixture: StoreFixture) {
     let delay = Duration::from_millis(10);
     let id = fixture.stored(NewJob { delay, ..call("a") }).await;

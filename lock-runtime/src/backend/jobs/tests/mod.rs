@@ -313,6 +313,7 @@ macro_rules! conformance {
             leasing: empty_store_leases_nothing
                 one_job_is_leased_per_token
                 repeated_request_leases_same_jobs
+                job_with_expired_lease_counts_as_due
                 first_lease_expiry_does_not_count_as_attempt
                 lease_expiring_before_start_uses_no_attempt
                 extended_lease_does_not_expire

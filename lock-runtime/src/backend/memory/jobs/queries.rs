@@ -10,15 +10,17 @@ use crate::backend::jobs::{FindReply, JobCounts, JobRecord, JobState};
 impl JobTable {
     pub(super) fn count(&self, now: u64) -> JobCounts {
         let due = self.waiting.range(..=(now, Uuid::max())).count();
+        let expired = self.running.range(..=(now, Uuid::max())).count();
         let jobs = [
-            due,
+            due + expired,
             self.waiting.len() - due,
-            self.running.len(),
+            self.running.len() - expired,
             self.unsupported.len(),
             self.dead.len(),
             self.scheduled.len(),
         ];
-        let oldest_due = self.waiting.first().and_then(|(due, _)| now.checked_sub(*due));
+        let ages = [&self.waiting, &self.running].map(|jobs| now.checked_sub(jobs.first()?.0));
+        let oldest_due = ages.into_iter().flatten().max();
         JobCounts::new(
             jobs.map(|count| count as u64),
             oldest_due.map(Duration::from_millis),

@@ -478,7 +478,12 @@ DECLARE
     + (SELECT count(*) FILTER (WHERE state = 'scheduled') FROM job
       WHERE namespace = queue AND is_new);
   waiting bigint;
+  expired record;
 BEGIN
+  -- A running job is due again when its job lease expires, although only a poll moves it.
+  SELECT count(*), min(state_at) AS since INTO expired FROM job
+  WHERE namespace = queue AND state = 'running' AND state_at <= clock
+    AND get_value('job extended', token::text) IS NULL;
   IF due = backlog OR delayed = backlog THEN
     waiting := (SELECT jobs FROM namespace WHERE name = queue)
       + (SELECT count(*) FROM job WHERE namespace = queue AND is_new AND state <> 'scheduled')
@@ -490,11 +495,12 @@ BEGIN
     END IF;
   END IF;
   RETURN jsonb_build_array(
-    ARRAY[due + overdue, delayed, running, unsupported,
+    ARRAY[due + overdue + expired.count, delayed, running - expired.count, unsupported,
       coalesce((SELECT value::bigint FROM expiring_value
         WHERE kind = 'dead jobs' AND key = queue AND until > clock_timestamp()), count_state(queue, 'dead')),
       all_scheduled - overdue],
-    to_ms(clock - (SELECT min(oldest.state_at) FROM unnest(ARRAY['waiting', 'scheduled']) wanted,
+    to_ms(clock - (SELECT least(min(oldest.state_at), expired.since)
+      FROM unnest(ARRAY['waiting', 'scheduled']) wanted,
       LATERAL (SELECT state_at FROM job WHERE namespace = queue AND state = wanted
         AND state_at <= clock ORDER BY state_at LIMIT 1) oldest)),
     epoch_us(clock) / 1000);

@@ -1,7 +1,8 @@
 -- Counts jobs. Returns {due, delayed, running, unsupported, dead, scheduled, age, now}. `age` is
--- how many ms the oldest due job has been due, or -1 if no job is due.
+-- how many ms the oldest due job has been due, or -1 if no job is due. A running job is due again
+-- when its job lease expires.
 local due, later, oldest = 0, {}, -1
-for _, key in ipairs({PENDING, SCHEDULED}) do
+for _, key in ipairs({PENDING, SCHEDULED, RUNNING}) do
   local count = redis.call('ZCOUNT', key, '-inf', now)
   due, later[key] = due + count, redis.call('ZCARD', key) - count
   if count > 0 then
@@ -9,6 +10,6 @@ for _, key in ipairs({PENDING, SCHEDULED}) do
   end
 end
 return {
-  due, later[PENDING], redis.call('ZCARD', RUNNING), redis.call('ZCARD', UNSUPPORTED),
+  due, later[PENDING], later[RUNNING], redis.call('ZCARD', UNSUPPORTED),
   redis.call('ZCARD', DEAD), later[SCHEDULED], oldest, now,
 }
