@@ -278,3 +278,36 @@ async fn job_that_blocks_past_grace_is_done_unless_it_has_seen_its_stop() {
     };
     futures_util::future::join_all([(false, false), (false, true), (true, false), (true, true)].map(case)).await;
 }
+
+#[lock_tests::on_each_server]
+#[tokio::test]
+async fn warning_names_finished_jobs_whose_outcome_was_not_saved(backend: lock_tests::Backend) {
+    let traces = lock_tests::traces::Traces::of_process();
+    for shuts_down in [false, true] {
+        let fixture = lock_tests::Fixture::remote(backend.topology(), ms(0)).await;
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let tickets = [
+            shop.enqueue_free(1, "a", Action::Gate).await,
+            shop.enqueue_free(2, "b", Action::Gate).await,
+        ];
+        let grace = if shuts_down { lock_tests::TIMEOUT } else { ms(100) };
+        let worker = WorkerTask::start(shop.worker(locks).grace(grace).poll_interval(lock_tests::common::LONG));
+        shop.until_running(2).await;
+        fixture.proxies()[0].freeze();
+        shop.open_gate(2);
+        shop.until_running(0).await;
+        if shuts_down {
+            locks.shutdown(ms(100)).await;
+        }
+        worker.request_stop().await.unwrap().unwrap();
+        let warnings = traces.warnings("stopped before it could save the outcome");
+        for ticket in tickets.map(|ticket| ticket.to_string()) {
+            assert!(
+                warnings
+                    .iter()
+                    .any(|warning| warning.fields.get("tickets").contains(&ticket)),
+                "{warnings:?}"
+            );
+        }
+    }
+}

@@ -1,12 +1,13 @@
 //! The job lease: a worker's right to run one job. It is extended while the job runs, and ends when
 //! the result is stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -19,6 +20,7 @@ use crate::background::join_all::join_all;
 use crate::error::LockError;
 use crate::jobs::client::JobClient;
 use crate::jobs::failure_reason::FailureReason;
+use crate::jobs::ticket::Ticket;
 use crate::sync::Mutex;
 
 const LEASES_PER_REQUEST: usize = 100;
@@ -41,6 +43,8 @@ pub(super) struct JobLeases {
     /// token.
     parked: Mutex<BTreeMap<(BootInstant, Uuid), (String, CancellationToken)>>,
     settling: TaskTracker,
+    /// The job leases whose result has been sent, and has had no reply.
+    unsettled: Mutex<BTreeSet<(Uuid, Uuid)>>,
     stopping: CancellationToken,
 }
 
@@ -57,6 +61,7 @@ impl JobLeases {
             held: Mutex::default(),
             added: Notify::new(),
             settling: TaskTracker::new(),
+            unsettled: Mutex::default(),
             parked: Mutex::default(),
             stopping: CancellationToken::new(),
         });
@@ -70,9 +75,12 @@ impl JobLeases {
         self.stopping.cancel();
     }
 
-    pub(super) async fn wait_settled(&self) {
+    /// Waits for the results that are being stored. Returns the jobs whose result may be lost,
+    /// because `limit` has passed or the manager has shut down.
+    pub(super) async fn wait_settled(&self, limit: Duration) -> Vec<Ticket> {
         self.settling.close();
-        self.settling.wait().await;
+        drop(timeout(limit, self.settling.wait()).await);
+        self.unsettled.lock().iter().map(|(id, _)| Ticket(*id)).collect()
     }
 
     /// Extends the job leases every third of their TTL. If one extension fails, two thirds of the
@@ -217,6 +225,7 @@ impl JobLease {
         self.settled.store(true, Ordering::Release);
         let (id, token) = (self.id, self.token);
         let leases = Arc::clone(&self.leases);
+        leases.unsettled.lock().insert((id, token));
         let run = Settlement { id, token, result };
         let (sender, receiver) = oneshot::channel();
         self.leases.client.request_in_background(
@@ -225,6 +234,7 @@ impl JobLease {
             move |store, timeout| store.settle(&run, timeout),
             move |reply| {
                 leases.forget(id, token);
+                leases.unsettled.lock().remove(&(id, token));
                 drop(sender.send(reply));
             },
         );

@@ -132,8 +132,13 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
             );
         }
     }
-    if timeout(LAST_REQUEST_TIMEOUT, leases.wait_settled()).await.is_err() {
-        tracing::warn!("the worker stopped before it could save the outcome of some jobs; those jobs may run again");
+    let unsettled = leases.wait_settled(LAST_REQUEST_TIMEOUT).await;
+    if !unsettled.is_empty() {
+        let tickets = Vec::from_iter(unsettled.iter().map(ToString::to_string)).join(" ");
+        tracing::warn!(
+            tickets,
+            "the worker stopped before it could save the outcome of some jobs; those jobs may run again"
+        );
     }
     drop(signed_off.await);
 }
