@@ -7,7 +7,6 @@ use futures_util::future::OptionFuture;
 use tokio::sync::Notify;
 use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
-use tracing::Instrument;
 use tracing::instrument::WithSubscriber;
 
 use crate::candidate::{Candidate, until_shutdown};
@@ -76,7 +75,7 @@ impl LockRequest {
         });
         let background = Arc::clone(&candidate.background);
         let task = Arc::clone(&campaign).run(candidate, options);
-        background.spawn(task.in_current_span().with_current_subscriber());
+        background.spawn(task.with_current_subscriber());
         Ok(Leadership {
             campaign: Arc::new(ResignOnDrop(campaign)),
             seen: Mutex::new(None),

@@ -81,7 +81,10 @@ impl LeaseHandle {
     ) -> Option<Self> {
         let (context, clock) = (Arc::clone(&active_leases.context), active_leases.background.clock);
         let waited = || grant.granted_at.since(started);
-        let telemetry = telemetry.granted(grant.claim.key(), &context.owner, grant.fence, waited);
+        let telemetry = match options.lease.role {
+            Role::Leader => telemetry.elected(grant.claim.key(), grant.fence, waited),
+            _ => telemetry.granted(grant.claim.key(), &context.owner, grant.fence, waited),
+        };
         let lease = Arc::new(LeaseInner::new(grant, options.lease, context, clock, telemetry));
         active_leases.watch(&lease);
         let handle = Self::new(lease, Arc::clone(active_leases));

@@ -53,21 +53,39 @@ impl Telemetry {
 
     /// Opens the span of a newly granted lease. `waited` returns how long the acquire took.
     pub(crate) fn granted(&self, key: &Key, owner: &str, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
-        let Some(subscriber) = &self.subscriber else {
-            return Self::DISABLED;
-        };
-        let (waited_ms, redact) = (millis(waited()), subscriber.redact);
-        let open = || {
-            let span = info_span!(
-                parent: &subscriber.span,
+        self.begin_lease(key, fence, waited, |caller, waited_ms| {
+            info_span!(
+                parent: &caller.span,
                 "distributed_lock",
-                key = %shown(key, redact),
+                key = %caller.shown(key),
                 owner,
                 fence = fence.get(),
                 waited_ms,
                 held_ms = Empty,
                 outcome = Empty,
-            );
+            )
+        })
+    }
+
+    /// Like [`granted`](Self::granted), without a span. A leadership can last for weeks, and
+    /// collectors reject a trace that contains all of its work.
+    pub(crate) fn elected(&self, key: &Key, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
+        self.begin_lease(key, fence, waited, |_, _| Span::none())
+    }
+
+    fn begin_lease(
+        &self,
+        key: &Key,
+        fence: Fence,
+        waited: impl FnOnce() -> Duration,
+        span: impl FnOnce(&CallerSubscriber, u64) -> Span,
+    ) -> Self {
+        let Some(subscriber) = &self.subscriber else {
+            return Self::DISABLED;
+        };
+        let (waited_ms, redact) = (millis(waited()), subscriber.redact);
+        let open = || {
+            let span = span(subscriber, waited_ms);
             span.in_scope(|| debug!(key = %shown(key, redact), fence = fence.get(), waited_ms, "lock acquired"));
             span
         };

@@ -146,3 +146,25 @@ async fn successful_call_logs_no_warning() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn leader_has_no_span_and_its_events_have_the_key() {
+    let (traces, locks) = (Traces::of_process(), LockManager::in_memory());
+    let leading = locks
+        .lock("unspanned:lead")
+        .lead(|_| async { tracing::info!("a step of the leader") });
+    leading.await.unwrap();
+    assert!(
+        traces.events(|event| event.fields.say("a step of the leader"))[0]
+            .spans
+            .is_empty()
+    );
+
+    let campaign = || locks.lock("unspanned:campaign").renew_every(ms(10)).campaign().unwrap();
+    let leadership = tracing::info_span!("startup").in_scope(campaign);
+    assert!(leadership.changed().await);
+    locks.force_release("unspanned:campaign").await.unwrap();
+    until_warning("unspanned:campaign", "lease lost").await;
+    let events = traces.events(|event| event.fields.get("key").contains("unspanned:"));
+    assert!(events.iter().all(|event| event.spans.is_empty()), "{events:?}");
+}
