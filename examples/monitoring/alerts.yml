@@ -45,6 +45,29 @@ groups:
           summary: "{{ $value }} jobs are dead letters"
           action: "`distributed-lock queue` shows the reasons, and `distributed-lock queue retry` runs them again."
 
+      # Only a running worker reports the queue. A process whose worker has stopped reports NaN, which `>= 0` drops.
+      # Delete this rule if you have no jobs, or scale your workers to zero.
+      - alert: DistributedLockNoWorker
+        expr: absent(distributed_lock_queue_jobs{state="due"} >= 0)
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "no worker has reported for five minutes, so no job runs"
+          action: "`distributed-lock queue` shows what is waiting. Look for `has stopped` in the service's log."
+
+      # One rule for each election, with the `name` of its request. Here it is the counting of `examples/orders`.
+      - alert: DistributedLockNoLeader
+        expr: |
+          sum by (lock) (distributed_lock_hold_active{lock="counting"}) == 0
+          or absent(distributed_lock_hold_active{lock="counting"})
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "no replica has led {{ $labels.lock }} for five minutes"
+          action: "`distributed-lock show counting` shows whether something else holds the lock."
+
       # One rule for each lock that must be acquired at least once an hour. Here it is the stock-taking of `examples/orders`.
       - alert: DistributedLockNotAcquired
         expr: |

@@ -36,7 +36,8 @@ impl Candidate {
     pub(crate) fn new(manager: LockManager, keys: Keys, options: &CallOptions) -> Result<Self, LockError> {
         keys.check()?;
         manager.0.context.capabilities.check_key_count(&keys)?;
-        manager.0.context.resolve_options(options, keys.first())?;
+        let resolved = manager.0.context.resolve_options(options, keys.first())?;
+        resolved.lease.metrics.register_active();
         Ok(Self {
             background: manager.0.background(keys.first())?,
             manager,

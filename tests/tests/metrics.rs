@@ -223,3 +223,15 @@ async fn schedule_is_overdue_until_its_tick_succeeds_or_it_ends() {
     failing.abort();
     until("schedule_overdue", r#"lock="reports""#, 0.0).await;
 }
+
+#[tokio::test]
+async fn standby_that_has_never_led_reports_zero_held_locks() {
+    let locks = locks();
+    let _holder = locks.lock("election").name("other").acquire().await.unwrap();
+    let _standby = locks.lock("election").name("never-led").campaign().unwrap();
+    assert!(
+        RECORDER
+            .render()
+            .contains("distributed_lock_hold_active{lock=\"never-led\"} 0\n")
+    );
+}

@@ -81,6 +81,8 @@ mod nothing {
             Self
         }
 
+        pub(crate) fn register_active(self) {}
+
         pub(crate) fn granted(self) -> HoldMetrics {
             HoldMetrics
         }
@@ -235,6 +237,11 @@ mod recorded {
     impl LockMetrics {
         pub(crate) fn new(name: &'static str) -> Self {
             Self(Series::of(name))
+        }
+
+        /// Creates the series of held locks, so that an alert can tell that nobody holds this one.
+        pub(crate) fn register_active(self) {
+            gauge_of(&self.0.active).increment(0.0);
         }
 
         pub(crate) fn granted(self) -> HoldMetrics {

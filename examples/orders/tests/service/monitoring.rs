@@ -151,6 +151,14 @@ async fn each_alert_fires_and_dashboard_shows_every_series() {
         while resumed.elapsed() < Duration::from_secs(2) && !prometheus.fires("RenewedLate") {}
         prometheus.fires("RenewedLate")
     });
+
+    eventually_blocking("a worker and a leader", DEADLINE, || {
+        !prometheus.fires("NoWorker") && !prometheus.fires("NoLeader")
+    });
+    server.cli(&["SET", "orders:counting", "another program"]);
+    prometheus.until_fires("NoLeader");
+    drop(orders);
+    prometheus.until_fires("NoWorker");
 }
 
 fn shows_every_series(prometheus: &Prometheus) {
