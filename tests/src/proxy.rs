@@ -1,5 +1,6 @@
 //! A TCP proxy that delays, drops and holds back traffic, and cuts connections.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -13,6 +14,7 @@ use self::trigger::{Fault, Swallow, Trigger};
 use crate::{Server, eventually_blocking};
 
 mod link;
+mod notifications;
 mod trigger;
 
 /// A proxy on 127.0.0.1. It has its own thread, so it keeps working while the test's runtime is
@@ -49,6 +51,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct RequestLog {
     reads: Vec<Vec<u8>>,
+    /// The number of the connection of each read.
+    links: Vec<usize>,
     bytes: usize,
 }
 
@@ -56,10 +60,11 @@ impl RequestLog {
     /// Recording stops here, so that a long chaos run or benchmark does not run out of memory.
     const MAX_BYTES: usize = 64 << 20;
 
-    fn record(&mut self, request: &[u8]) {
+    fn record(&mut self, link: usize, request: &[u8]) {
         self.bytes += request.len();
         if self.is_complete() {
             self.reads.push(request.to_vec());
+            self.links.push(link);
         }
     }
 
@@ -76,11 +81,20 @@ struct Rules {
     /// Texts in replies, each with its replacement.
     rewrites: Vec<(String, String)>,
     frozen: bool,
+    /// The connections that are frozen while others pass.
+    frozen_links: BTreeSet<usize>,
+    swallows_notifications: bool,
     refusing: bool,
     swallowing: Swallow,
     /// Requests on the connections up to this number are held back.
     held_back: usize,
     trigger: Option<Trigger>,
+}
+
+impl Rules {
+    fn is_frozen(&self, link: usize) -> bool {
+        self.frozen || self.frozen_links.contains(&link)
+    }
 }
 
 impl Proxy {
@@ -183,6 +197,12 @@ impl Proxy {
         self.rules().swallowing = Swallow::What(bytes.as_bytes().to_vec());
     }
 
+    /// Drops the pub/sub messages of Redis and the notifications of PostgreSQL, on all connections
+    /// that are opened from now on. They count as [lost replies](Proxy::lost_replies).
+    pub fn swallow_notifications(&self) {
+        self.rules().swallows_notifications = true;
+    }
+
     /// Forwards the next request that contains `bytes`, and cuts the connection instead of
     /// forwarding the reply.
     pub fn lose_reply_to(&self, bytes: &str) {
@@ -277,9 +297,18 @@ impl Proxy {
         self.rules().frozen = true;
     }
 
+    /// Like [`Proxy::freeze`], for the connections on which a client has sent `bytes` so far.
+    pub fn freeze_senders_of(&self, bytes: &str) {
+        let requests = self.shared.requests.lock().unwrap();
+        let reads = requests.reads.iter().zip(&requests.links);
+        let senders = reads.filter(|(read, _)| trigger::contains(read, bytes.as_bytes()));
+        self.rules().frozen_links.extend(senders.map(|(_, link)| *link));
+    }
+
     /// Delivers the traffic that [`Proxy::freeze`] has held back, in order.
     pub fn thaw(&self) {
         self.rules().frozen = false;
+        self.rules().frozen_links.clear();
         self.shared.changed.notify_waiters();
     }
 
@@ -331,13 +360,14 @@ impl Shared {
         self.rules.lock().unwrap()
     }
 
-    async fn until_thawed(&self) {
-        self.until(|rules| !rules.frozen).await;
+    async fn until_thawed(&self, number: usize) {
+        self.until(|rules| !rules.is_frozen(number)).await;
     }
 
     /// Waits until requests on this connection may pass.
     async fn until_let_through(&self, number: usize) {
-        self.until(|rules| !rules.frozen && number > rules.held_back).await;
+        self.until(|rules| !rules.is_frozen(number) && number > rules.held_back)
+            .await;
     }
 
     async fn until(&self, passes: impl Fn(&Rules) -> bool) {

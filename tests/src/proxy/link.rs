@@ -10,6 +10,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::Instant;
 
 use super::Shared;
+use super::notifications::NotificationFilter;
 use super::trigger::Fault;
 
 /// What the two directions of a connection share.
@@ -56,7 +57,7 @@ async fn requests(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, 
             let arrival = Instant::now().max(established) + shared.rules().rtt / 2;
             sent.send((arrival, request.map(<[u8]>::to_vec))).unwrap();
             match request {
-                Some(request) => shared.requests.lock().unwrap().record(request),
+                Some(request) => shared.requests.lock().unwrap().record(link.number, request),
                 None => pending().await,
             }
         }
@@ -87,6 +88,7 @@ async fn replies(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, s
     let (sent, mut in_flight) = unbounded_channel();
     let send = async {
         let mut buffer = vec![0; 64 * 1024];
+        let mut notifications = shared.rules().swallows_notifications.then(NotificationFilter::default);
         while let Some(reply) = read(&mut from, &mut buffer).await {
             let rules = shared.rules();
             if link.lose_next_reply.swap(false, Ordering::SeqCst) {
@@ -101,7 +103,12 @@ async fn replies(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, s
                 shared.lost.fetch_add(1, Ordering::SeqCst);
                 continue;
             }
-            let reply = rules.rewrites.iter().fold(reply.to_vec(), |reply, (from, to)| {
+            let (reply, removed) = match &mut notifications {
+                Some(notifications) => notifications.filter(reply),
+                None => (reply.to_vec(), 0),
+            };
+            shared.lost.fetch_add(removed, Ordering::SeqCst);
+            let reply = rules.rewrites.iter().fold(reply, |reply, (from, to)| {
                 String::from_utf8_lossy(&reply).replace(from, to).into_bytes()
             });
             sent.send((Instant::now() + rules.rtt / 2 + rules.delay, Some(reply)))
@@ -112,7 +119,7 @@ async fn replies(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, s
     };
     let deliver = async {
         while let Some(reply) = arrive(in_flight.recv().await).await {
-            shared.until_thawed().await;
+            shared.until_thawed(link.number).await;
             write(&mut to, &reply).await;
         }
     };

@@ -24,6 +24,7 @@ mod inspecting;
 mod job_leases;
 mod killed_processes;
 mod limits;
+mod lost_notifications;
 mod lost_replies;
 mod methods;
 mod namespaces;

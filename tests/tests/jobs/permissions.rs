@@ -13,7 +13,7 @@ use crate::support::{
 const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/redis.md");
 
 /// Returns the guide's minimal ACL rules, plus the rules in its table row that starts with `row`.
-fn rules(row: &str) -> Vec<&'static str> {
+pub(crate) fn rules(row: &str) -> Vec<&'static str> {
     let (_, rest) = GUIDE.split_once("ACL SETUSER locker ").unwrap();
     let (smallest, rest) = rest.split_once("```").unwrap();
     let row = rest.lines().find(|line| line.starts_with(row)).unwrap();

@@ -22,7 +22,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::thread;
 
-use lock_tests::{Backend, on_each_server};
+use lock_tests::{Backend, Proxy, on_each_server};
 
 use crate::history::Outcome;
 use crate::program::Program;
@@ -41,6 +41,17 @@ fn programs_keep_promises_in_memory() {
 fn programs_keep_promises(backend: Backend) {
     let server = backend.start();
     check(&Setup::Server(server.url()), 0..100, PROGRAMS_AT_ONCE);
+}
+
+#[on_each_server]
+#[test]
+fn programs_need_no_notification(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    proxy.swallow_notifications();
+    // These programs mostly wait for their next poll.
+    check(&Setup::Server(proxy.url()), 0..100, PROGRAMS_AT_ONCE * 2);
+    assert!(proxy.lost_replies() > 0 || chosen_seeds().is_some());
 }
 
 /// Runs the program of each seed, and prints the first one that breaks each rule.
