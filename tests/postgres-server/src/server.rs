@@ -159,13 +159,22 @@ impl PgBouncer {
         Self::to_port(server.port())
     }
 
+    /// Starts a pooler in session mode, whose further clients wait while it has this many.
+    pub fn with_sessions(server: &PostgresServer, count: u32) -> Self {
+        Self::start(server.port(), "session", count)
+    }
+
     pub(crate) fn to_port(port: u16) -> Self {
+        Self::start(port, "transaction", 30)
+    }
+
+    fn start(port: u16, mode: &str, size: u32) -> Self {
         let process = ServerProcess::new();
         process.write("users", "\"shop\" \"\"\n\"limited\" \"\"\n");
         let settings = format!(
             "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\nunix_socket_dir =\n\
-             auth_type = trust\nauth_file = users\npool_mode = transaction\nserver_round_robin = 1\nserver_login_retry = 0.1\n\
-             max_client_conn = 500\ndefault_pool_size = 30\nlog_connections = 0\n",
+             auth_type = trust\nauth_file = users\npool_mode = {mode}\nserver_round_robin = 1\nserver_login_retry = 0.1\n\
+             max_client_conn = 500\ndefault_pool_size = {size}\nlog_connections = 0\n",
             port, process.port
         );
         process.write("pgbouncer.ini", &settings);

@@ -5,7 +5,7 @@ use std::future::pending;
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::jobs::JobOutcome;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::{PostgresServer, TestDatabase};
+use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
 use lock_tests::traces::Traces;
 use lock_tests::{Proxy, TIMEOUT, eventually, spawn, until_renewed, within};
 use tokio::time::sleep;
@@ -114,4 +114,159 @@ async fn shared_session_is_closed_when_it_becomes_read_only() {
             .is_empty()
     })
     .await;
+}
+
+/// A manager with a worker and three sessions, 40 ms from a server that refuses further logins.
+struct FullServer {
+    locks: LockManager,
+    proxy: Proxy,
+    server: PostgresServer,
+    /// The process ids of the sessions.
+    pids: String,
+}
+
+impl FullServer {
+    const PIDS: &str = "SELECT pid FROM pg_stat_activity WHERE usename = 'shop' ORDER BY pid";
+
+    async fn start() -> Self {
+        let server = PostgresServer::start();
+        server.sql(&format!("SET ROLE shop; {}", lock_runtime::postgres::SCHEMA));
+        server.sql("ALTER ROLE shop SET statement_timeout = '900ms'");
+        let proxy = Proxy::to(&server);
+        let locks = connect(&proxy.url()).await;
+        spawn(locks.worker().run_until(pending::<()>()));
+        eventually("three sessions", TIMEOUT, async || {
+            locks.queue().counts().await.unwrap();
+            proxy.requests_with("LISTEN") > 0 && server.sql(Self::PIDS).lines().count() == 3
+        })
+        .await;
+        server.sql("ALTER ROLE shop CONNECTION LIMIT 0");
+        proxy.set_rtt(SECOND / 25);
+        let pids = server.sql(Self::PIDS);
+        Self {
+            locks,
+            proxy,
+            server,
+            pids,
+        }
+    }
+
+    async fn assert_works_with_same_sessions(&self) {
+        assert_works(&self.locks).await;
+        assert_eq!(self.server.sql(Self::PIDS), self.pids);
+    }
+}
+
+async fn assert_works(locks: &LockManager) {
+    renews(locks, "a").await;
+    let (queue, ticket) = (locks.queue(), locks.queue().enqueue(nap(0)).await.unwrap());
+    assert_eq!(
+        within(TIMEOUT, "the job", queue.wait(ticket)).await.unwrap(),
+        JobOutcome::Done
+    );
+}
+
+#[tokio::test]
+async fn sessions_outlast_silence_of_full_server() {
+    let full = FullServer::start().await;
+    let guard = full.locks.lock("held").renew_every(SECOND).acquire().await.unwrap();
+    full.proxy.freeze();
+    // This includes the listener's first ping, and its timeout.
+    let (refused, ()) = tokio::join!(full.locks.lock("a").try_acquire(), sleep(SECOND * 15));
+    assert!(refused.unwrap_err().is_unavailable());
+    full.proxy.thaw();
+    until_renewed(guard.lease()).await;
+    full.assert_works_with_same_sessions().await;
+}
+
+#[tokio::test]
+async fn errors_of_job_requests_close_no_session() {
+    let full = FullServer::start().await;
+    let admin = session(
+        &full.server.url().replace("shop@", "postgres@"),
+        "SET search_path = distributed_lock",
+    )
+    .await;
+    for (cause, cure) in [
+        ("BEGIN; REINDEX TABLE job", "COMMIT"),
+        ("REVOKE ALL ON job FROM shop", "GRANT ALL ON job TO shop"),
+    ] {
+        admin.batch_execute(cause).await.unwrap();
+        full.locks.queue().counts().await.unwrap_err();
+        renews(&full.locks, "a").await;
+        admin.batch_execute(cure).await.unwrap();
+        full.assert_works_with_same_sessions().await;
+    }
+}
+
+#[tokio::test]
+async fn requests_borrow_a_session_while_their_own_is_silent() {
+    for silent in [&["renew"][..], &["acquire"], &["lease"], &["renew", "acquire"]] {
+        println!("silent: {silent:?}");
+        let full = FullServer::start().await;
+        let guard = full.locks.lock("held").renew_every(SECOND).acquire().await.unwrap();
+        assert_works(&full.locks).await;
+        for request in silent {
+            full.proxy.freeze_senders_of(&format!(r#""do":"{request}""#));
+        }
+        assert_works(&full.locks).await;
+        let listens = async || full.proxy.requests_with("LISTEN distributed_lock") > 1 || silent[0] != "renew";
+        eventually("the listener has moved too", TIMEOUT, listens).await;
+        // A call that may wait returns before its release is confirmed.
+        for round in 0..10 {
+            full.locks.lock("b").run(async {}).await.unwrap();
+            if round == 5 {
+                full.proxy.thaw();
+            }
+            assert!(!is_taken(&full.locks, "b").await);
+        }
+        full.assert_works_with_same_sessions().await;
+        guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn requests_borrow_a_session_while_their_login_waits() {
+    for sessions in [1, 2] {
+        let server = PostgresServer::start();
+        let pooler = PgBouncer::with_sessions(&server, sessions);
+        let locks = connect(&pooler.url()).await;
+        spawn(locks.worker().run_until(pending::<()>()));
+        assert_works(&locks).await;
+    }
+}
+
+#[tokio::test]
+async fn reads_pass_pipelined_enqueues_on_stuck_queue() {
+    let database = TestDatabase::new();
+    let proxy = Proxy::with_rtt(database.port(), SECOND / 50);
+    let locks = connect(&database.url_at(proxy.port())).await;
+    let (queue, ticket) = (locks.queue(), locks.queue().enqueue(nap(0)).await.unwrap());
+    let _stuck = session(&database.url(), LOCK_QUEUE).await;
+    let enqueue = async |number| {
+        sleep(SECOND / 10 * number).await;
+        queue.enqueue(nap(0)).await.unwrap_err();
+    };
+    let read = async |number| {
+        sleep(SECOND / 10 * number + SECOND / 20).await;
+        assert_eq!(queue.counts().await.unwrap().due, 1);
+        assert!(locks.holders("").next().await.is_none());
+    };
+    let all = async {
+        drop(tokio::join!(
+            join_all((0..60).map(enqueue)),
+            join_all((0..60).map(read))
+        ))
+    };
+    lock_tests::poll_until(queue.wait(ticket), all).await;
+}
+
+#[tokio::test]
+async fn unknown_error_of_borrower_closes_no_other_session() {
+    let full = FullServer::start().await;
+    full.server
+        .sql("ALTER TABLE distributed_lock.job RENAME state TO broken");
+    full.locks.queue().counts().await.unwrap_err();
+    renews(&full.locks, "a").await;
+    assert_eq!(full.server.sql(FullServer::PIDS).lines().count(), 2);
 }
