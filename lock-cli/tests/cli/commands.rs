@@ -545,7 +545,14 @@ async fn list_succeeds_when_pipe_closes_early() {
 #[tokio::test]
 async fn list_scans_foreign_keys_once_and_reports_progress() {
     let server = RedisServer::start();
-    server.cli(&["EVAL", "for n = 1, 520000 do redis.call('SET', n, '') end", "0"]);
+    // One script for all keys could time out on a busy machine.
+    for part in 0..26 {
+        server.cli(&[
+            "EVAL",
+            &format!("for n = 1, 20000 do redis.call('SET', n .. ':{part}', '') end"),
+            "0",
+        ]);
+    }
     let mut guards = Vec::new();
     for number in 0..8 {
         let builder = lock_runtime::LockManager::builder().url(server.url());

@@ -147,10 +147,10 @@ async fn lost_reply_or_dropped_call_leaves_one_shared_job() {
         }
         proxy.thaw();
         eventually("the job", TIMEOUT, async || waiting(locks).await == 1).await;
-        let lost_before = proxy.lost_replies();
+        proxy.assert_lost_replies(1).await;
         proxy.lose_reply_to(enqueue);
         let ticket = request(&shop, "index", Action::Succeed).await;
-        proxy.assert_lost_replies(lost_before + 1).await;
+        proxy.assert_lost_replies(2).await;
         // The shutdown would wait for a withdrawal of the job.
         first.shutdown(TIMEOUT).await;
         get_job(locks, ticket).await;
