@@ -18,7 +18,7 @@ use futures_util::future::{join_all, select_all};
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
-use crate::backend::{NewRecord, REPLY_TIMEOUT, RecordKind, ScheduleBackend};
+use crate::backend::{NewRecord, REPLY_TIMEOUT, RecordBackend, RecordKind};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::ManagerContext;
 use crate::hold::nesting;
@@ -107,7 +107,7 @@ impl DeadlockDetector {
     async fn exchange_records(
         self: Arc<Self>,
         context: Arc<ManagerContext>,
-        records: Arc<dyn ScheduleBackend>,
+        records: Arc<dyn RecordBackend>,
         background: Arc<BackgroundRuntime>,
     ) {
         while let Some(waits) = self.waits().filter(|_| !background.is_stopped()) {
@@ -291,9 +291,9 @@ impl<'a> HolderWaits<'a> {
 }
 
 /// Returns `None` for Redlock and for stores, which may not support records.
-fn records_of(context: &ManagerContext) -> Option<Arc<dyn ScheduleBackend>> {
+fn records_of(context: &ManagerContext) -> Option<Arc<dyn RecordBackend>> {
     let capabilities = &context.capabilities;
-    capabilities.schedules.clone().filter(|_| capabilities.has_wait_queues)
+    capabilities.records.clone().filter(|_| capabilities.has_wait_queues)
 }
 
 /// A collision is harmless: a wait is answered only by one that has read its lock's own record.

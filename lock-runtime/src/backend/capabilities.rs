@@ -8,7 +8,7 @@ use super::ResultBackend;
 #[cfg(feature = "queue")]
 use super::jobs::JobBackend;
 use super::release_retries::ReleaseRetries;
-use super::{Admin, ScheduleBackend};
+use super::{Admin, RecordBackend};
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 
@@ -23,7 +23,7 @@ pub(crate) struct Capabilities {
     pub(crate) results: Option<Arc<dyn ResultBackend>>,
     #[cfg(feature = "queue")]
     pub(crate) jobs: Option<Arc<dyn JobBackend>>,
-    pub(crate) schedules: Option<Arc<dyn ScheduleBackend>>,
+    pub(crate) records: Option<Arc<dyn RecordBackend>>,
     /// True if a lock can have several holders.
     pub(crate) has_shared_holders: bool,
     /// True if locks and jobs can be used in the application's database transactions.
@@ -64,8 +64,8 @@ impl Capabilities {
         require(self.jobs.as_ref(), key, "`on_conflict = \"queue\"`")
     }
 
-    pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn ScheduleBackend>, LockError> {
-        require(self.schedules.as_ref(), Some(key), "`every` or `cron`")
+    pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn RecordBackend>, LockError> {
+        require(self.records.as_ref(), Some(key), "`every` or `cron`")
     }
 
     pub(crate) fn require_shared_holders(&self, key: &Key) -> Result<(), LockError> {

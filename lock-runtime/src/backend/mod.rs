@@ -20,12 +20,12 @@ pub(crate) mod memory;
 pub(crate) mod net;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
+mod records;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
 pub(crate) mod release_retries;
 #[cfg(feature = "once")]
 mod results;
-mod schedules;
 pub(crate) mod settings;
 mod subscription;
 pub(crate) mod url;
@@ -50,9 +50,9 @@ use self::error::retry_transient_if;
 pub(crate) use self::error::{
     Applied, BackendError, BackendErrorKind, BackendResult, invalid, retry_transient, runtime_ended, with_cause,
 };
+pub(crate) use self::records::{NewRecord, Record, RecordBackend, RecordKind, TimedRecord, TimedRecords};
 #[cfg(feature = "once")]
 pub(crate) use self::results::{ResultBackend, StoreResult};
-pub(crate) use self::schedules::{NewRecord, Record, RecordKind, ScheduleBackend, TimedRecord, TimedRecords};
 pub(crate) use self::subscription::{Coverage, Notification, SubscribeTo, Subscription};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;

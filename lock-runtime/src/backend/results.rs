@@ -20,6 +20,9 @@ pub(crate) trait ResultBackend: Send + Sync {
     /// Caches a result. The first one wins: returns false if a different one is cached already.
     fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool>;
 
+    /// Deletes the cached result for the lock `name`. Returns true if there was one.
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
+
     /// Returns the cached result for the lock `name`. Only the CLI needs this method, because an
     /// acquire returns the result.
     #[cfg(feature = "__admin")]

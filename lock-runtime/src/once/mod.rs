@@ -57,11 +57,11 @@ impl LockManager {
     /// a store without values.
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
-        self.0.context.capabilities.results(&key)?;
-        let (records, kinds) = (self.0.context.capabilities.schedules(&key)?, RecordKind::ALL.map(Some));
+        let capabilities = &self.0.context.capabilities;
+        let (results, records) = (capabilities.results(&key)?, capabilities.schedules(&key)?);
         let forget = async |name: &str| {
-            let kinds = kinds.into_iter().chain([None]);
-            try_join_all(kinds.map(|kind| records.forget(name, kind, INSPECT_TIMEOUT))).await
+            let deletions = RecordKind::ALL.map(|kind| records.delete(name, kind, INSPECT_TIMEOUT));
+            try_join_all(deletions.into_iter().chain([results.forget(name, INSPECT_TIMEOUT)])).await
         };
         Ok(self.request(key, forget).await?.contains(&true))
     }

@@ -17,7 +17,7 @@ use tokio::task::unconstrained;
 
 use super::records::{Attempt, AttemptState, Records};
 use crate::backend::{
-    BackendResult, Coverage, NewRecord, REPLY_TIMEOUT, Record, RecordKind, ScheduleBackend, retry_transient,
+    BackendResult, Coverage, NewRecord, REPLY_TIMEOUT, Record, RecordBackend, RecordKind, retry_transient,
 };
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
@@ -309,7 +309,7 @@ enum Wait {
 struct Schedule {
     candidate: Candidate,
     options: CallOptions,
-    store: Arc<dyn ScheduleBackend>,
+    store: Arc<dyn RecordBackend>,
     /// The key with the namespace.
     key: Key,
     ticks: Ticks,

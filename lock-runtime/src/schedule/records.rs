@@ -1,6 +1,6 @@
 //! What the server stores about a periodic job.
 
-use crate::backend::{BackendResult, NewRecord, Record, RecordKind, ScheduleBackend, retry_transient};
+use crate::backend::{BackendResult, NewRecord, Record, RecordBackend, RecordKind, retry_transient};
 use crate::background::runtime::Deadline;
 
 /// The records of one periodic job. Times are milliseconds since 1970, by the server's clock.
@@ -15,7 +15,7 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    pub(crate) async fn read(store: &dyn ScheduleBackend, name: &str, deadline: &Deadline) -> BackendResult<Self> {
+    pub(crate) async fn read(store: &dyn RecordBackend, name: &str, deadline: &Deadline) -> BackendResult<Self> {
         let read = || store.read(name, deadline.left());
         let (now_ms, [definition, success, stored]) = retry_transient(deadline, read).await?;
         let mut attempt = stored.as_ref().and_then(Attempt::parse).unwrap_or_default();

@@ -138,7 +138,7 @@ impl Backend for LockStoreBackend {
             releases: self.0.releases.clone(),
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
-            schedules: Some(Arc::clone(&self) as _),
+            records: Some(Arc::clone(&self) as _),
             admin: Some(self),
             ..Capabilities::default()
         }

@@ -9,7 +9,7 @@ use super::{DynStore, LockStoreBackend};
 #[cfg(feature = "once")]
 use crate::backend::{Backend, Release, ResultBackend, StoreResult, retry_transient};
 use crate::backend::{
-    BackendErrorKind, BackendFuture, BackendResult, NewRecord, Record, RecordKind, ScheduleBackend, TimedRecord,
+    BackendErrorKind, BackendFuture, BackendResult, NewRecord, Record, RecordBackend, RecordKind, TimedRecord,
     TimedRecords, deadline,
 };
 use crate::background::runtime::Deadline;
@@ -58,6 +58,25 @@ impl LockStoreBackend {
         Ok(true)
     }
 
+    #[cfg(feature = "once")]
+    async fn delete_value(&self, key: Arc<str>, timeout: Duration) -> BackendResult<bool> {
+        let deadline = self.deadline(timeout)?;
+        let Some(old) = retry_transient(&deadline, || self.get(Arc::clone(&key), &deadline)).await? else {
+            return Ok(false);
+        };
+        // A newer value stays, so that a repeated request cannot delete the next run's result.
+        let delete = || {
+            self.set_unless(
+                Arc::clone(&key),
+                Some(old.clone()),
+                None,
+                |found| found != old,
+                &deadline,
+            )
+        };
+        retry_transient(&deadline, delete).await.map(|_| true)
+    }
+
     async fn now_ms(&self, deadline: &Deadline) -> BackendResult<u64> {
         let now = async move |store: Arc<dyn DynStore>| store.now().await;
         let now = match self.0.client.send(deadline.left(), now).await {
@@ -68,7 +87,7 @@ impl LockStoreBackend {
     }
 }
 
-impl ScheduleBackend for LockStoreBackend {
+impl RecordBackend for LockStoreBackend {
     fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
         Box::pin(async move {
             let deadline = self.deadline(timeout)?;
@@ -102,29 +121,17 @@ impl ScheduleBackend for LockStoreBackend {
     }
 
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool> {
-        Box::pin(async move {
-            let (key, deadline) = (value_key(name, kind), self.deadline(timeout)?);
-            let Some(old) = retry_transient(&deadline, || self.get(Arc::clone(&key), &deadline)).await? else {
-                return Ok(false);
-            };
-            // A newer value stays, so that a repeated request cannot delete the next run's result.
-            let delete = || {
-                self.set_unless(
-                    Arc::clone(&key),
-                    Some(old.clone()),
-                    None,
-                    |found| found != old,
-                    &deadline,
-                )
-            };
-            retry_transient(&deadline, delete).await.map(|_| true)
-        })
+    fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(self.delete_value(value_key(name, Some(kind)), timeout))
     }
 }
 
 #[cfg(feature = "once")]
 impl ResultBackend for LockStoreBackend {
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(self.delete_value(value_key(name, None), timeout))
+    }
+
     fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
             let (key, deadline) = (value_key(request.claim.name(), None), self.deadline(timeout)?);

@@ -24,7 +24,7 @@ use crate::sync::Mutex;
 #[derive(Default)]
 pub(crate) struct LockTable {
     state: Mutex<LockTableState>,
-    pub(super) schedules: Mutex<HashMap<(String, RecordKind), Record>>,
+    pub(super) records: Mutex<HashMap<(String, RecordKind), Record>>,
     #[cfg(feature = "queue")]
     jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
 }

@@ -4,7 +4,7 @@
 #[cfg(feature = "queue")]
 mod jobs;
 mod locks;
-mod schedules;
+mod records;
 mod unix_time;
 
 use std::collections::HashMap;
@@ -105,7 +105,7 @@ impl Backend for MemoryBackend {
             ))),
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
-            schedules: Some(Arc::clone(&self) as _),
+            records: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
             has_wait_queues: true,
@@ -176,6 +176,10 @@ impl Admin for MemoryBackend {
 
 #[cfg(feature = "once")]
 impl crate::backend::ResultBackend for MemoryBackend {
+    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
+        ready(Ok(self.store.forget(name, Clock::for_caller().now())))
+    }
+
     fn store<'a>(&'a self, request: crate::backend::StoreResult<'a>, _timeout: Duration) -> BackendFuture<'a, bool> {
         let (claim, result) = (request.claim, request.result);
         let now = Clock::for_caller().now();

@@ -42,9 +42,9 @@ use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
-    BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordKind, Released,
-    Renewals, Renewed, ResultBackend, ScheduleBackend, SubscribeTo, Subscription, TimedRecord, TimedRecords, admit,
-    invalid, renewed_together, retry_transient_if, runtime_ended,
+    BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordBackend,
+    RecordKind, Released, Renewals, Renewed, ResultBackend, SubscribeTo, Subscription, TimedRecord, TimedRecords,
+    admit, invalid, renewed_together, retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -325,7 +325,7 @@ impl Backend for PostgresBackend {
             jobs: Some(Arc::new(jobs::PostgresJobBackend::new(&self.database, namespace))),
             results: Some(Arc::clone(&self) as _),
             releases: self.database.releases.clone(),
-            schedules: Some(Arc::clone(&self) as _),
+            records: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
             has_transactions: true,
@@ -450,6 +450,11 @@ impl Admin for PostgresBackend {
 }
 
 impl ResultBackend for PostgresBackend {
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        let (kind, names) = ("result", [name]);
+        self.send_with_retries(Request::Forget { kind, names }, timeout)
+    }
+
     fn store<'a>(&'a self, request: backend::StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
         let mut release = Release::new(request.claim, request.release);
         release.result = Some(StoreResult {
@@ -471,7 +476,7 @@ impl ResultBackend for PostgresBackend {
     }
 }
 
-impl ScheduleBackend for PostgresBackend {
+impl RecordBackend for PostgresBackend {
     fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
         let parse = |(now_ms, record): (u64, Option<String>)| (now_ms, record.as_deref().and_then(Record::parse));
         let kind = kind.name();
@@ -499,8 +504,8 @@ impl ScheduleBackend for PostgresBackend {
         Box::pin(self.send::<IgnoredAny>(request, timeout).map_ok(drop))
     }
 
-    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool> {
-        let (kind, names) = (kind.map_or("result", RecordKind::name), [name]);
+    fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
+        let (kind, names) = (kind.name(), [name]);
         self.send_with_retries(Request::Forget { kind, names }, timeout)
     }
 }

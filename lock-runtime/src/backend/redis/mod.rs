@@ -22,6 +22,7 @@ mod key_names;
 mod migrating_holders;
 #[cfg(feature = "__admin")]
 mod namespaces;
+mod records;
 #[cfg(feature = "redlock")]
 pub(super) mod redlock;
 mod release;
@@ -29,7 +30,6 @@ mod renew;
 mod reply;
 #[cfg(feature = "once")]
 mod results;
-mod schedules;
 mod scripts;
 mod server_check;
 mod subscriptions;
@@ -256,7 +256,7 @@ impl Backend for RedisBackend {
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
             releases: self.0.releases.clone(),
-            schedules: Some(Arc::clone(&self) as _),
+            records: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
             has_wait_queues: true,

@@ -13,6 +13,10 @@ use crate::backend::{
 use crate::background::runtime::Deadline;
 
 impl ResultBackend for RedisBackend {
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(async move { self.delete_beside_lock(name, &self.names().result(name), timeout).await })
+    }
+
     fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
         let (claim, result) = (request.claim, request.result);
         Box::pin(async move {
@@ -50,6 +54,11 @@ impl ResultBackend for RedisBackend {
 }
 
 impl RedisBackend {
+    /// Deletes `key`, which is stored beside the lock `name`. Returns true if it existed.
+    pub(super) async fn delete_beside_lock(&self, name: &str, key: &str, timeout: Duration) -> BackendResult<bool> {
+        Ok(self.run_beside_lock(name, &command(("DEL", key)), timeout).await? == Value::Int(1))
+    }
+
     async fn read_result(&self, name: &str, timeout: Duration) -> BackendResult<Option<String>> {
         let get = command(("GET", self.names().result(name)));
         Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::{MemoryBackend, ready};
-use crate::backend::{BackendFuture, NewRecord, Record, RecordKind, ScheduleBackend, Subscription, TimedRecord};
+use crate::backend::{BackendFuture, NewRecord, Record, RecordBackend, RecordKind, Subscription, TimedRecord};
 
-impl ScheduleBackend for MemoryBackend {
+impl RecordBackend for MemoryBackend {
     fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, TimedRecord> {
-        let record = self.store.schedules.lock().get(&(name.to_owned(), kind)).cloned();
+        let record = self.store.records.lock().get(&(name.to_owned(), kind)).cloned();
         ready(Ok((self.store.unix_millis(), record)))
     }
 
@@ -21,7 +21,7 @@ impl ScheduleBackend for MemoryBackend {
             written_ms: self.store.unix_millis(),
             text: record.text.clone(),
         };
-        let (mut records, key) = (self.store.schedules.lock(), (name.to_owned(), record.kind));
+        let (mut records, key) = (self.store.records.lock(), (name.to_owned(), record.kind));
         if record.kind == RecordKind::Waits {
             records
                 .retain(|(_, kind), old| *kind != record.kind || old.written_ms + record.retention_ms > new.written_ms);
@@ -35,13 +35,8 @@ impl ScheduleBackend for MemoryBackend {
     }
 
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, _timeout: Duration) -> BackendFuture<'a, bool> {
-        let was_stored = match kind {
-            Some(kind) => self.store.schedules.lock().remove(&(name.to_owned(), kind)).is_some(),
-            None => self
-                .store
-                .forget(name, crate::background::clock::Clock::for_caller().now()),
-        };
+    fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, bool> {
+        let was_stored = self.store.records.lock().remove(&(name.to_owned(), kind)).is_some();
         self.store.notify(name);
         ready(Ok(was_stored))
     }

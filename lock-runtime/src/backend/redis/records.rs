@@ -1,12 +1,12 @@
-//! Stores the records of a periodic job, each in a Redis key beside its lock.
+//! Stores each record in a Redis key beside its lock.
 
 use std::time::Duration;
 
 use super::scripts::{READ_RECORD, WRITE_RECORD};
 use super::{RedisBackend, reply};
-use crate::backend::{BackendFuture, NewRecord, RecordKind, ScheduleBackend, Subscription, TimedRecord};
+use crate::backend::{BackendFuture, NewRecord, RecordBackend, RecordKind, Subscription, TimedRecord};
 
-impl ScheduleBackend for RedisBackend {
+impl RecordBackend for RedisBackend {
     fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord> {
         Box::pin(async move {
             let script = READ_RECORD.keys(1).arg(self.names().record(kind, name));
@@ -30,11 +30,10 @@ impl ScheduleBackend for RedisBackend {
     }
 
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool> {
+    fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            let key = kind.map_or_else(|| self.names().result(name), |kind| self.names().record(kind, name));
-            let delete = super::client::batch::command(("DEL", key));
-            Ok(self.run_beside_lock(name, &delete, timeout).await? == redis::Value::Int(1))
+            self.delete_beside_lock(name, &self.names().record(kind, name), timeout)
+                .await
         })
     }
 }

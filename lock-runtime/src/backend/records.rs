@@ -13,7 +13,7 @@ pub(crate) type TimedRecords = (u64, [Option<Record>; 3]);
 
 /// Keeps one record of each kind under the name of a lock. Times are milliseconds since 1970, by
 /// the server's clock.
-pub(crate) trait ScheduleBackend: Send + Sync {
+pub(crate) trait RecordBackend: Send + Sync {
     fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, TimedRecord>;
 
     /// Reads the records of a periodic job.
@@ -35,10 +35,9 @@ pub(crate) trait ScheduleBackend: Send + Sync {
     /// is therefore harmless.
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()>;
 
-    /// Deletes the record of this kind, or the cached result of `once` if `kind` is `None`. Returns
-    /// true if there was one.
+    /// Deletes the record of this kind. Returns true if there was one.
     #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, kind: Option<RecordKind>, timeout: Duration) -> BackendFuture<'a, bool>;
+    fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool>;
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
