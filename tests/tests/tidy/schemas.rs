@@ -12,6 +12,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (16, "ca52f5c68cfe27ec"),
     (17, "2d47ce229c452a36"),
     (18, "c3a3e4bd3df4e658"),
+    (19, "f2b398ee2524c1e5"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

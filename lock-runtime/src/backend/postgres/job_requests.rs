@@ -1,5 +1,5 @@
 //! The job requests that are sent to the server, and their replies. The SQL function
-//! `apply_to_jobs` in `sql/jobs.sql` dispatches on the `do` field of each request.
+//! `apply_to_jobs` in `sql/job_requests.sql` dispatches on the `do` field of each request.
 
 use std::time::Duration;
 

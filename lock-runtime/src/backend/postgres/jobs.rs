@@ -1,4 +1,4 @@
-//! The job backend in PostgreSQL. Each operation is a request to a SQL function in `sql/jobs.sql`.
+//! The job backend in PostgreSQL. Each operation is a request to `sql/job_requests.sql`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -31,17 +31,22 @@ use crate::backend::{BackendError, BackendResult};
 pub const SCHEMA: &str = concat!(
     include_str!("sql/begin.sql"),
     include_str!("sql/tables.sql"),
+    include_str!("sql/advisory_locks.sql"),
     include_str!("sql/requests.sql"),
     include_str!("sql/locks.sql"),
     include_str!("sql/jobs.sql"),
+    include_str!("sql/workers.sql"),
+    include_str!("sql/job_requests.sql"),
     include_str!("sql/end.sql"),
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 18,
+    version: 19,
     sql: SCHEMA,
 };
 
+/// The advisory lock that `sql/begin.sql` takes.
+const INSTALL_LOCK_CLASS: i32 = 1_819_239_274;
 /// How long a client retries a migration whose tables are in use. It is shorter than the timeout of
 /// `connect`, so that the error names the cause. The next connection tries again.
 const RETRY_FOR: Duration = Duration::from_secs(2);
@@ -121,7 +126,7 @@ impl Schema<'_> {
         // No BEGIN is needed, because statements sent in one message run in one transaction.
         // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that
         // start together would install the schema in turn, and the last ones would time out.
-        let try_lock = "pg_try_advisory_xact_lock(1819239274, 0)";
+        let try_lock = format!("pg_try_advisory_xact_lock({INSTALL_LOCK_CLASS}, 0)");
         let script = format!(
             "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {try_lock}; {ACT_AS_GROUP};
             DO $install$ BEGIN

@@ -4,6 +4,7 @@
 -- It is one statement, so it changes all or nothing, and holds no table lock across a round trip.
 DO $attempts$
 DECLARE
+  install_lock_class CONSTANT integer := 1819239274;
   callers_lock_timeout text := current_setting('lock_timeout');
   give_up_at timestamptz := statement_timestamp()
     + coalesce(nullif(current_setting('distributed_lock.retry_for', true), ''), '1 min')::interval;
@@ -13,7 +14,7 @@ DECLARE
 BEGIN <<attempts>> LOOP BEGIN
 
 -- Serializes application instances that start at the same time.
-PERFORM pg_advisory_xact_lock(1819239274, 0);
+PERFORM pg_advisory_xact_lock(install_lock_class, 0);
 -- All requests for a table queue up behind a statement that waits to alter it. So wait for less
 -- than the `lock_timeout` of `renew`.
 SET LOCAL lock_timeout = '50ms';

@@ -91,7 +91,7 @@ BEGIN
     -- the server's lock table.
     ties := ties + 1;
     PERFORM set_config('distributed_lock.ties', ties::text, true),
-      pg_try_advisory_xact_lock_shared(1819239277,
+      pg_try_advisory_xact_lock_shared(distributed_lock.tie_lock_class(),
         CASE WHEN ties <= 16 THEN hashtext(lease_token::text) ELSE 0 END);
   END LOOP;
   IF request ? 'result' THEN
@@ -148,7 +148,7 @@ BEGIN
   LOOP
     SELECT array_agg(pid) FILTER (WHERE objid <> 0), array_agg(pid) INTO own_pids, pids
     FROM pg_locks
-    WHERE locktype = 'advisory' AND classid = 1819239277 AND objsubid = 2
+    WHERE locktype = 'advisory' AND classid = tie_lock_class() AND objsubid = 2
       AND objid IN (hashtext(ended.token::text)::oid, 0)
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database());
     CONTINUE WHEN pids IS NULL;
@@ -156,7 +156,7 @@ BEGIN
       -- The sessions in `pids` hold only advisory lock 0, which any tie may use, so they may be
       -- tied to other leases. Ask `is_tied` whether this lease has a tie. `is_tied` returns true
       -- without checking if the advisory lock for `lock_name` is busy, so take that lock first.
-      CONTINUE WHEN NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name));
+      CONTINUE WHEN NOT pg_try_advisory_xact_lock(name_lock_class(), hashtext(lock_name));
       CONTINUE WHEN NOT is_tied(lock_name, ended.token);
       -- Several `pids` may share advisory lock 0. In that case, pick the one whose transaction
       -- locked the holder's row (`ended.locker`, the row's `xmax`). No pid matches if the tie ran
@@ -625,7 +625,7 @@ BEGIN
   -- Take the advisory lock that serializes this lock's requests. Otherwise a concurrent acquire
   -- could mistake the row lock below for a tie. If the advisory lock is busy, assume a tie instead
   -- of waiting.
-  IF NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
+  IF NOT pg_try_advisory_xact_lock(name_lock_class(), hashtext(lock_name)) THEN
     RETURN true;
   END IF;
   PERFORM FROM holder WHERE name = lock_name AND token = own FOR UPDATE SKIP LOCKED;
@@ -658,12 +658,6 @@ BEGIN
       WHERE name >= request->>'prefix' AND name > request->>'after' ORDER BY name LIMIT 250) page
     WHERE starts_with(name, request->>'prefix'));
 END $$;
-
--- Returns the key of the advisory lock that a transaction holds while it caches a result for
--- `lock_name`.
-CREATE OR REPLACE FUNCTION distributed_lock.result_lock(lock_name text)
-RETURNS bigint LANGUAGE sql IMMUTABLE
-AS $$ SELECT hashtextextended(lock_name, 1819239276) $$;
 
 -- Caches the result of a call. Returns false, and changes nothing, if the lock already has one.
 CREATE OR REPLACE FUNCTION distributed_lock.store_result(lock_name text, request jsonb)

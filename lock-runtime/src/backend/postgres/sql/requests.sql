@@ -52,7 +52,7 @@ DECLARE
   replies text;
 BEGIN
   IF (CASE WHEN current_setting('transaction_isolation') = 'read committed'
-    THEN pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) END)
+    THEN pg_try_advisory_xact_lock(name_lock_class(), hashtext(lock_name)) END)
   THEN
     IF released IS NOT NULL THEN
       DELETE FROM holder WHERE ctid = (
@@ -186,7 +186,7 @@ BEGIN
   PERFORM pg_stat_clear_snapshot();
   IF ids <@ ARRAY(SELECT backend_xid FROM pg_stat_activity
     WHERE starts_with(query, 'CALL distributed_lock.run')
-      OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = 1819239277))
+      OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = tie_lock_class()))
   THEN
     RETURN false;
   END IF;
@@ -266,10 +266,10 @@ BEGIN
   IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL
     AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names')
   THEN
-    ignored := pg_advisory_xact_lock(1819239275, hashtext(requests->0->'names'->>0));
+    ignored := pg_advisory_xact_lock(name_lock_class(), hashtext(requests->0->'names'->>0));
   ELSE
     -- Lock in sorted order, to avoid deadlocks.
-    PERFORM pg_advisory_xact_lock(1819239275, hash)
+    PERFORM pg_advisory_xact_lock(name_lock_class(), hash)
     FROM (SELECT hashtext(name #>> '{}') AS hash
       FROM jsonb_path_query(requests, '$[*].names[*]') name ORDER BY 1) hashes;
   END IF;
@@ -420,7 +420,7 @@ BEGIN
     FROM (SELECT name, until FROM holder UNION ALL SELECT name, until FROM waiter) claims
     WHERE until < clock - interval '1 minute' LIMIT 200
   LOOP
-    IF pg_try_advisory_xact_lock(1819239275, hashtext(lock_name))
+    IF pg_try_advisory_xact_lock(name_lock_class(), hashtext(lock_name))
       AND NOT is_blocked(jsonb_build_object('names', ARRAY[lock_name]))
     THEN
       PERFORM delete_expired(lock_name, clock);

@@ -1,0 +1,223 @@
+-- The requests for jobs, apart from a worker's poll.
+
+CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  queue text := request->>'namespace';
+BEGIN
+  CASE request->>'do'
+  WHEN 'enqueue' THEN RETURN enqueue_job(request, queue, clock);
+  WHEN 'settle' THEN RETURN to_jsonb(settle(request, requested_job(request), clock));
+  WHEN 'has_unfinished' THEN RETURN has_unfinished_job(request, queue);
+  WHEN 'extend' THEN RETURN extend_job_leases(request, clock);
+  WHEN 'park' THEN RETURN park_job(request, clock);
+  WHEN 'start' THEN RETURN start_job(request, clock);
+  WHEN 'find' THEN RETURN find_job(request, clock);
+  WHEN 'count' THEN RETURN count_queue(queue, clock);
+  WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
+  WHEN 'list_group' THEN
+    RETURN list_group(group_name(queue, queue || (request->>'key')), (request->'limit')::bigint, clock);
+  WHEN 'cancel', 'withdraw' THEN RETURN cancel_job(request, queue);
+  WHEN 'retry' THEN RETURN retry_dead_job(request, clock);
+  WHEN 'sweep_dead' THEN RETURN sweep_dead_jobs(request, queue, clock);
+  WHEN 'sign_off' THEN PERFORM sign_off(queue, request->>'worker_id', clock);
+  WHEN 'announce' THEN PERFORM notify('jobs ' || queue, left(request->>'change', 1000));
+  END CASE;
+  RETURN NULL;
+END $$;
+
+-- Returns the job with the request's id, or NULL if its namespace has none.
+CREATE OR REPLACE FUNCTION distributed_lock.requested_job(request jsonb)
+RETURNS distributed_lock.job LANGUAGE plpgsql AS $$
+DECLARE
+  j distributed_lock.job;
+BEGIN
+  -- A condition on the namespace would let the planner choose another index.
+  SELECT * INTO j FROM job WHERE id = (request->>'id')::uuid;
+  RETURN CASE WHEN j.namespace = request->>'namespace' THEN j END;
+END $$;
+
+-- Returns how the requested job has ended, if `j` is NULL and that is still known.
+CREATE OR REPLACE FUNCTION distributed_lock.outcome_of(request jsonb, j distributed_lock.job)
+RETURNS text LANGUAGE sql AS $$
+  SELECT CASE WHEN j.id IS NULL
+    THEN distributed_lock.get_value('job end ' || (request->>'namespace'), request->>'id') END
+$$;
+
+-- Returns NULL if the job is stored, the id of the job with which it is coalesced, or the number of
+-- jobs if the queue is full.
+CREATE OR REPLACE FUNCTION distributed_lock.enqueue_job(
+  request jsonb, queue text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  j distributed_lock.job := requested_job(request);
+  outcome text := outcome_of(request, j);
+  its_group text := group_name(queue, queue || (request->>'key'));
+  shared text;
+  total bigint;
+BEGIN
+  IF j.id IS NULL AND outcome IS NULL AND request->>'digest' IS NOT NULL THEN
+    shared := coalesce(get_value('job coalesced', request->>'id'), (
+      SELECT id::text FROM (SELECT * FROM job WHERE job_group = its_group
+        ORDER BY is_first, position DESC LIMIT 1) last
+      WHERE digest = request->>'digest' AND first_overdue(job_group, position) IS NULL));
+  END IF;
+  IF shared IS NOT NULL THEN
+    -- Otherwise a late copy of this request would add a job, after those of later calls.
+    PERFORM set_value('job coalesced', request->>'id', shared, '10 minutes');
+    RETURN to_jsonb(shared);
+  ELSIF j.id IS NOT NULL OR outcome IS NOT NULL THEN
+    -- An earlier request enqueued this job, but the standby may not have it yet. Make a no-op
+    -- write, because a commit waits for the standby only if the transaction has written.
+    PERFORM add_to_count(queue, 'waiting', 0);
+    RETURN NULL;
+  END IF;
+  total := coalesce((SELECT jobs + scheduled FROM namespace WHERE name = queue), 0);
+  IF total >= (request->'limit')::numeric THEN
+    RETURN to_jsonb(total);
+  END IF;
+  CALL enqueue(request::text);
+  PERFORM admit((request->>'id')::uuid, clock);
+  RETURN NULL;
+END $$;
+
+-- Returns whether a new call for the key must wait behind a job.
+CREATE OR REPLACE FUNCTION distributed_lock.has_unfinished_job(request jsonb, queue text)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  its_group text := group_name(queue, queue || (request->>'key'));
+BEGIN
+  RETURN to_jsonb(EXISTS (SELECT FROM job WHERE job_group = its_group)
+    OR first_overdue(its_group) IS NOT NULL);
+END $$;
+
+-- Returns for each token whether it still has its job lease.
+CREATE OR REPLACE FUNCTION distributed_lock.extend_job_leases(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lease_end timestamptz := clock + from_ms((request->'lease_ms')::bigint);
+  lease_token uuid;
+  extended boolean[] := '{}';
+BEGIN
+  FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
+    -- As in `renew`, a stalled extension must not undo a later one.
+    UPDATE job SET
+      state_at = CASE state WHEN 'running' THEN greatest(state_at, lease_end) ELSE state_at END,
+      ready_at = CASE state WHEN 'waiting' THEN greatest(ready_at, lease_end) END
+    WHERE token = lease_token AND is_free(tableoid, ctid, xmax);
+    -- If another transaction has locked the job's row, store the extension in `expiring_value`
+    -- instead.
+    IF NOT FOUND THEN
+      PERFORM set_value('job extended', token::text, '', from_ms((request->'lease_ms')::bigint))
+      FROM job WHERE token = lease_token;
+    END IF;
+    extended := extended || FOUND;
+  END LOOP;
+  RETURN to_jsonb(extended);
+END $$;
+
+-- Records that a leased job waits for its lock. Returns false if the job lease is lost.
+CREATE OR REPLACE FUNCTION distributed_lock.park_job(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lease_end timestamptz := clock + from_ms((request->'lease_ms')::bigint);
+BEGIN
+  UPDATE job SET state = 'waiting', state_at = due_at, ready_at = greatest(ready_at, lease_end),
+    error = CASE WHEN tried + stalls > 0 THEN error END
+  WHERE token = (request->>'token')::uuid AND NOT is_started AND is_free(tableoid, ctid, xmax);
+  RETURN to_jsonb(FOUND);
+END $$;
+
+-- Records that the body of a leased job starts. Returns false if the job lease is lost.
+CREATE OR REPLACE FUNCTION distributed_lock.start_job(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lease_end timestamptz := clock + from_ms((request->'lease_ms')::bigint);
+BEGIN
+  UPDATE job SET state = 'running', state_at = greatest(state_at, lease_end), ready_at = NULL,
+    is_started = true, digest = NULL
+  WHERE token = (request->>'token')::uuid AND is_free(tableoid, ctid, xmax);
+  RETURN to_jsonb(FOUND);
+END $$;
+
+-- Returns the job, how it has ended, or NULL.
+CREATE OR REPLACE FUNCTION distributed_lock.find_job(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  j distributed_lock.job := requested_job(request);
+  outcome text := outcome_of(request, j);
+BEGIN
+  RETURN CASE WHEN j.id IS NULL THEN to_jsonb(outcome) ELSE describe_job(j, clock) END;
+END $$;
+
+-- Returns what `count_jobs` does, which cannot write.
+CREATE OR REPLACE FUNCTION distributed_lock.count_queue(queue text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+BEGIN
+  -- Many dead letters are counted once, and `add_to_count` then keeps the number exact.
+  IF get_value('dead jobs', queue) IS NULL AND count_state(queue, 'dead', 1000) = 1000 THEN
+    IF pg_try_advisory_xact_lock(name_lock_class(), hashtext('jobs ' || queue)) THEN
+      PERFORM set_value('dead jobs', queue, count_state(queue, 'dead')::text, '10 minutes');
+    END IF;
+  END IF;
+  RETURN count_jobs(queue, clock);
+END $$;
+
+-- Returns 'running', how the job has ended, or NULL. A withdrawal also stops a late enqueue.
+CREATE OR REPLACE FUNCTION distributed_lock.cancel_job(request jsonb, queue text)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  j distributed_lock.job := requested_job(request);
+  outcome text := outcome_of(request, j);
+BEGIN
+  IF j.state = 'running' THEN
+    RETURN '"running"';
+  ELSIF j.id IS NOT NULL THEN
+    outcome := 'cancelled';
+    PERFORM end_lease(j, 'ended');
+    IF end_job(j, outcome) THEN
+      PERFORM announce_due(queue);
+    END IF;
+  ELSIF outcome IS NULL AND request->>'do' = 'withdraw' THEN
+    PERFORM set_value('job end ' || queue, request->>'id', 'cancelled', '10 minutes');
+  END IF;
+  RETURN to_jsonb(outcome);
+END $$;
+
+-- Returns whether this request has put a dead letter back into the queue.
+CREATE OR REPLACE FUNCTION distributed_lock.retry_dead_job(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  j distributed_lock.job := requested_job(request);
+BEGIN
+  -- Remember the request's id, so that a resent request does not retry a job that has died again
+  -- in the meantime.
+  IF j.state = 'dead' AND get_value('job retry', request->>'request') IS NULL THEN
+    PERFORM append(j.id, clock), set_value('job retry', request->>'request', '', '1 minute');
+  END IF;
+  RETURN to_jsonb(get_value('job retry', request->>'request') IS NOT NULL);
+END $$;
+
+-- Retries or deletes some of the dead letters up to `until_ms`, and returns their number.
+CREATE OR REPLACE FUNCTION distributed_lock.sweep_dead_jobs(
+  request jsonb, queue text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  j distributed_lock.job;
+  total bigint := 0;
+BEGIN
+  FOR j IN
+    SELECT * FROM job WHERE namespace = queue AND state = 'dead' AND is_free(tableoid, ctid, xmax)
+    ORDER BY state_at LIMIT (request->'limit')::bigint
+  LOOP
+    EXIT WHEN epoch_us(j.state_at) / 1000 > (request->'until_ms')::numeric;
+    IF (request->'must_retry')::boolean THEN
+      PERFORM append(j.id, clock);
+    ELSE
+      PERFORM end_job(j, 'cancelled');
+    END IF;
+    total := total + 1;
+  END LOOP;
+  RETURN to_jsonb(total);
+END $$;
+
