@@ -13,6 +13,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (17, "2d47ce229c452a36"),
     (18, "c3a3e4bd3df4e658"),
     (19, "f2b398ee2524c1e5"),
+    (20, "6ab2ad455625c101"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

@@ -312,6 +312,41 @@ CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, cloc
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
+-- Tests whether a waiter's row has all that `wait` would write. The planner inlines it.
+CREATE OR REPLACE FUNCTION distributed_lock.is_unchanged(
+  w distributed_lock.waiter, request jsonb, deadline timestamptz)
+RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+  SELECT w.calls = (request->'calls')::bigint AND w.until IS NOT DISTINCT FROM deadline
+    AND w.ttl = distributed_lock.from_ms((request->'position_ms')::bigint)
+    AND w.grant_terms IS NOT DISTINCT FROM request->'grant_terms'
+    AND w.is_asleep = (request->'is_asleep' = 'true')
+    AND split_part(w.value, chr(9), 2) = split_part(request->>'value', chr(9), 2)
+$$;
+
+-- A fast path of `acquire`, which only reads. Refuses a claim behind a live exclusive holder, if it
+-- wants no position, or sleeps in one that stays as it is. Returns NULL in all other cases: other
+-- waiters need to know how many are ahead of them.
+CREATE OR REPLACE FUNCTION distributed_lock.refuse(request jsonb, lock_name text, own uuid)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  stored_number bigint;
+  reply jsonb;
+BEGIN
+  IF request ? 'calls' THEN
+    SELECT request_number INTO stored_number FROM waiter w WHERE name = lock_name AND token = own
+      AND request->'is_asleep' = 'true' AND is_unchanged(w, request, NULL);
+    IF NOT FOUND THEN
+      RETURN NULL;
+    END IF;
+  END IF;
+  SELECT CASE WHEN mode = 'exclusive' AND NOT is_released AND until > clock_timestamp() AND token <> own
+    THEN jsonb_build_object('request_number', stored_number, 'had_position', FOUND,
+      'refusals', jsonb_build_array(jsonb_build_object(
+        'name', name, 'value', value, 'remaining_ms', to_ms(until - clock_timestamp())))) END
+  INTO reply FROM holders(lock_name);
+  RETURN reply;
+END $$;
+
 -- Adds the claim to a lock's wait queue. If the claim is already there, updates its row but keeps
 -- its position. It writes nothing if only the request's number and the timestamp in `value` differ.
 --
@@ -324,11 +359,8 @@ DECLARE
   position_ttl interval := from_ms((request->'position_ms')::bigint);
   is_same boolean;
 BEGIN
-  SELECT calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline
-    AND ttl = position_ttl AND grant_terms IS NOT DISTINCT FROM request->'grant_terms'
-    AND is_asleep = (request->'is_asleep' = 'true')
-    AND split_part(value, chr(9), 2) = split_part(request->>'value', chr(9), 2)
-  INTO is_same FROM waiter WHERE name = lock_name AND token = own;
+  SELECT is_unchanged(w, request, deadline) INTO is_same FROM waiter w
+  WHERE name = lock_name AND token = own;
   IF NOT FOUND THEN
     INSERT INTO waiter VALUES (lock_name, own, request->>'value', request->>'mode',
       (request->'max_holders')::bigint, (request->'calls')::bigint, arrival, deadline,

@@ -36,7 +36,8 @@ RETURNS text LANGUAGE sql AS $$
 $$;
 
 -- A fast path of `run` for a batch with one lock: a release, an exclusive acquire, or both in that
--- order. Falls back to `run` if the lock has a waiter, tie or other holder.
+-- order. Falls back to `run` if the lock has a waiter, tie or other holder, unless `refuse` has a
+-- reply.
 --
 -- The other parameters repeat the contents of `batch`. Keep the number of expressions low: PL/pgSQL
 -- prepares each one again in every transaction.
@@ -74,14 +75,17 @@ BEGIN
         WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
         WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
         -- The lock is free, but insert no row if the two searches above were slow, which suggests
-        -- that they skipped many deleted rows. `FOUND` is then false, so the request falls back to
-        -- `run` below, which moves the horizon past those rows.
+        -- that they skipped many deleted rows. The request then falls back to `run` below,
+        -- which moves the horizon past those rows.
         ELSE NOT is_slow_search(started) END
       RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence
         || '}]]', flush_commit() INTO replies, ignored;
+      IF NOT FOUND THEN
+        replies := '[[' || refuse(batch::jsonb->0, lock_name, acquirer)::text || ']]';
+      END IF;
     END IF;
   END IF;
-  IF FOUND THEN
+  IF replies IS NOT NULL THEN
     batch := replies;
   ELSE
     CALL distributed_lock.run(batch);
@@ -354,9 +358,10 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.from_ms(bigint) RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT $1 * interval '1 ms' $$;
 
+-- With `greatest`, which is not strict, this would be planned in each transaction, not inlined.
 CREATE OR REPLACE FUNCTION distributed_lock.to_ms(interval)
 RETURNS bigint LANGUAGE sql IMMUTABLE STRICT
-AS $$ SELECT greatest(0, floor(extract(epoch FROM $1) * 1000))::bigint $$;
+AS $$ SELECT int8larger(0, floor(extract(epoch FROM $1) * 1000)::bigint) $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.epoch_us(timestamptz) RETURNS bigint LANGUAGE sql STABLE
 AS $$ SELECT (extract(epoch FROM $1) * 1000000)::bigint $$;
