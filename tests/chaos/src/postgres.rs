@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lock_runtime::LockManager;
-use lock_runtime::postgres::Tie;
+use lock_runtime::postgres::{SCHEMA, Tie};
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::Proxy;
 use lock_tests::process::Owned;
@@ -44,6 +44,9 @@ pub(crate) struct Plan {
     /// Locks and transactions go through PgBouncer in transaction mode
     #[arg(long)]
     pgbouncer: bool,
+    /// Each release that finds waiters moves the horizon of its lock, instead of one in 50
+    #[arg(long)]
+    move_horizons: bool,
     #[command(flatten)]
     distance: Distance,
     #[command(flatten)]
@@ -67,6 +70,10 @@ pub(crate) fn run(plan: &Plan) -> Result<()> {
          CREATE SEQUENCE served;
          CREATE INDEX ON updates (counter, value)",
     );
+    if plan.move_horizons {
+        server.sql(&format!("SET ROLE shop; {SCHEMA}"));
+        server.sql("CREATE OR REPLACE FUNCTION distributed_lock.release_moves_horizon() RETURNS boolean RETURN true");
+    }
     break_things(&mut server, plan)?;
     report(&server)?;
     plan.revisions.check_both_worked("tied commits", |revision| {

@@ -12,6 +12,7 @@ mod connecting;
 mod copies;
 mod full_server;
 mod hand_off;
+mod horizons;
 mod like_psql;
 mod load;
 mod much_data;

@@ -14,6 +14,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (18, "c3a3e4bd3df4e658"),
     (19, "f2b398ee2524c1e5"),
     (20, "6ab2ad455625c101"),
+    (21, "8daa64283f2544a2"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

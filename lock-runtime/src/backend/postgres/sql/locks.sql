@@ -28,6 +28,7 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
 
 -- Advances a lock's horizon to its oldest live row, so that searches skip the deleted rows below
 -- it. Returns the pid of a session whose old snapshot blocks VACUUM, or NULL if none is found.
+-- The caller must hold the advisory lock of `lock_name`; ARCHITECTURE.md says why.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
@@ -568,11 +569,18 @@ BEGIN
   RETURN to_jsonb(replies);
 END $$;
 
+-- A lock that stays busy is granted only by releases, so some of them must move its horizon.
+CREATE OR REPLACE FUNCTION distributed_lock.release_moves_horizon() RETURNS boolean LANGUAGE sql
+AS $$ SELECT random() < 0.02 $$;
+
 -- Announces a release to the waiting processes.
 CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF EXISTS (SELECT FROM waiters(lock_name)) THEN
+    IF release_moves_horizon() THEN
+      PERFORM move_horizon(lock_name, clock);
+    END IF;
     PERFORM start_waiter_ttls(lock_name, clock);
     IF EXISTS (SELECT FROM expiring_value
       WHERE kind = 'result' AND key = lock_name AND until > clock_timestamp())
