@@ -21,7 +21,8 @@ pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(10);
 const DEFAULT_WAIT_AFTER_TTL: Duration = Duration::from_secs(5);
 /// The shortest and the longest delay between two attempts, unless the call sets a backoff.
 pub(crate) const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
-/// How often a replica polls while another one leads or runs a tick, if it will be told of the end.
+/// How often a replica polls while another one leads, runs a tick or watches the job queue, if it
+/// will be told when it is needed.
 pub(crate) const STANDBY_INTERVAL: Duration = Duration::from_millis(4_800);
 
 /// Where a call is made, in the order in which a shutdown refuses calls.

@@ -47,4 +47,5 @@ mod support;
 mod tracing;
 mod until_idle;
 mod waking;
+mod watchers;
 mod workers;

@@ -118,6 +118,9 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) worker_id: Uuid,
     /// How long the worker counts as idle if tokens are left over. `None` if it cannot be woken.
     pub(crate) idle_for: Option<Duration>,
+    /// How often the worker offers to poll for the fleet. `None` if it cannot be woken.
+    #[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "only PostgreSQL has watchers"))]
+    pub(crate) watch_interval: Option<Duration>,
     /// The [`UnsupportedJob::position`] of the last unsupported job that this worker has checked.
     pub(crate) last_checked: u64,
     /// The reply lists at most this many unsupported jobs, starting after `last_checked`.
@@ -143,6 +146,20 @@ pub(crate) struct LeasedJobs {
     /// `Some` if the server has evicted some of the job queue's data since the last request.
     /// Contains the number of jobs that became dead letters as a result.
     pub(crate) lost_to_eviction: Option<u64>,
+    pub(crate) duty: PollDuty,
+}
+
+/// For whom a worker looks for the jobs that nothing announces, until its next poll.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "only PostgreSQL has watchers"))]
+pub(crate) enum PollDuty {
+    /// It polls at its interval while it has room.
+    #[default]
+    Itself,
+    /// It is a watcher. Others rely on its next poll, so it sends that even without room.
+    Fleet,
+    /// There are watchers, so it polls rarely.
+    Nobody,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::json::millis;
 use crate::backend::jobs::{
     DeadJob, JobCounts, JobRecord, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS,
-    MIN_ATTEMPTS_AFTER_DEATHS, NewJob, UNSUPPORTED_ERROR, UnsupportedJob,
+    MIN_ATTEMPTS_AFTER_DEATHS, NewJob, PollDuty, UNSUPPORTED_ERROR, UnsupportedJob,
 };
 
 /// No more jobs are added to a reply once its payloads exceed this size.
@@ -52,6 +52,7 @@ pub(super) enum Request<'a> {
         worker: &'a str,
         worker_id: Uuid,
         idle_ms: Option<u64>,
+        interval_ms: Option<u64>,
         supported: &'a [Uuid],
         last_checked: u64,
         check_limit: usize,
@@ -143,6 +144,7 @@ impl<'a> Request<'a> {
             worker: &request.worker,
             worker_id: request.worker_id,
             idle_ms: request.idle_for.map(millis),
+            interval_ms: request.watch_interval.map(millis),
             supported: &request.supported,
             last_checked: request.last_checked,
             check_limit: request.check_limit,
@@ -239,6 +241,7 @@ pub(super) struct Leased {
     dead: Vec<Job>,
     unsupported: Vec<Job>,
     next_ms: Option<u64>,
+    is_watcher: Option<bool>,
 }
 
 impl Leased {
@@ -259,6 +262,11 @@ impl Leased {
             unsupported: self.unsupported.into_iter().map(unsupported).collect(),
             next: self.next_ms.map(Duration::from_millis),
             lost_to_eviction: None,
+            duty: match self.is_watcher {
+                None => PollDuty::Itself,
+                Some(true) => PollDuty::Fleet,
+                Some(false) => PollDuty::Nobody,
+            },
         })
     }
 }

@@ -173,6 +173,11 @@ impl Worker {
     /// pooler without a `notifications_url`. After a worker was killed or frozen, a job may also
     /// wait this long. A long interval slows down the queue's metrics too.
     ///
+    /// On PostgreSQL with notifications, this is how often the whole fleet looks. Two workers keep
+    /// the shortest interval, and the others poll about every 5 s. If both are killed or frozen
+    /// within two intervals and a few seconds, a job may wait for those 5 s, or for the interval if
+    /// that is longer.
+    ///
     /// ```
     /// use std::time::Duration;
     ///

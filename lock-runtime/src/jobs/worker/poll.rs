@@ -20,12 +20,13 @@ use super::job_lease::{JobLease, JobLeases};
 use super::slots::{Reserved, Slots};
 use super::telemetry;
 use super::turn::Turn;
-use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, UnsupportedJob};
+use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, PollDuty, UnsupportedJob};
 use crate::backend::{BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::jobs::client::{CALLER_TIMEOUT, JobClient};
+use crate::options::STANDBY_INTERVAL;
 
 /// The maximum number of jobs that one poll leases. It is small, because the server cannot run
 /// other requests during a poll. The Redis backend enforces the same limit.
@@ -180,9 +181,10 @@ struct Poller<'a> {
     in_flight: FuturesUnordered<BoxFuture<'a, (Poll, BackendResult<PollReply>)>>,
     /// Counts the polls in flight, which go on in the background if the worker is dropped.
     requests: TaskTracker,
+    last_sent: Instant,
     next: Option<Instant>,
-    /// When to poll if the worker has no room for more jobs. That poll asks for no jobs, and only
-    /// tells the backend that the worker is alive.
+    /// When to poll if the worker has no room for more jobs. That poll asks for no jobs, but
+    /// tells the backend that the worker is alive, and lets it pass on a wake-up or the watch.
     next_without_room: Instant,
     /// The earliest time at which a notification may trigger a poll.
     not_before: Instant,
@@ -213,6 +215,7 @@ impl<'a> Poller<'a> {
             interval: settings.poll_interval.or_else(|| leases.client.store.poll_interval()),
             in_flight: FuturesUnordered::new(),
             requests: TaskTracker::new(),
+            last_sent: now,
             next: Some(now),
             next_without_room: now,
             not_before: now,
@@ -278,11 +281,13 @@ impl<'a> Poller<'a> {
             let reserved = self.slots.reserve(JOBS_PER_POLL);
             (self.request(reserved.len()), reserved)
         });
+        request.watch_interval = self.interval.filter(|_| coverage != Coverage::OwnProcess);
         // The backend extends this time when half of it has passed.
-        let idle_for = self.interval.map(|interval| (interval + FULL_POLL_INTERVAL) * 2);
-        request.idle_for = idle_for.filter(|_| coverage != Coverage::OwnProcess);
+        request.idle_for = request
+            .watch_interval
+            .map(|interval| (interval + FULL_POLL_INTERVAL) * 2);
         let in_flight = self.requests.token();
-        self.next = self.interval.map(|interval| Instant::now() + interval);
+        (self.last_sent, self.next) = (Instant::now(), None);
         self.next_without_room = Instant::now() + FULL_POLL_INTERVAL;
         self.in_flight.push(Box::pin(async move {
             if is_repeated {
@@ -334,8 +339,22 @@ impl<'a> Poller<'a> {
         self.check_unsupported(&reply.unsupported);
         let found_unsupported = !reply.unsupported.is_empty();
         let may_be_more = is_full || found_unsupported || !self.supported.is_empty() || !self.unanswered.is_empty();
-        if let Some(delay) = if may_be_more { Some(Duration::ZERO) } else { reply.next } {
-            self.poll_by(now + delay);
+        if may_be_more {
+            self.poll_by(now);
+        }
+        let interval = self.interval.map(|interval| match reply.duty {
+            PollDuty::Itself | PollDuty::Fleet => interval,
+            PollDuty::Nobody => interval.max(STANDBY_INTERVAL),
+        });
+        let times = [
+            interval.map(|interval| self.last_sent + interval),
+            reply.next.map(|delay| now + delay),
+        ];
+        if let Some(at) = times.into_iter().flatten().min() {
+            self.poll_by(at);
+            if reply.duty == PollDuty::Fleet {
+                self.next_without_room = self.next_without_room.min(at);
+            }
         }
         for job in &reply.dead {
             telemetry::dead_lettered(&self.leases.client.context, job);
@@ -365,6 +384,7 @@ impl<'a> Poller<'a> {
             worker: self.leases.client.context.owner.to_string(),
             worker_id: self.worker_id,
             idle_for: None,
+            watch_interval: None,
             last_checked,
             check_limit,
             supported,

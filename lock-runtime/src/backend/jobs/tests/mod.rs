@@ -225,6 +225,7 @@ pub(in crate::backend) fn call(group: &str) -> NewJob {
 fn request(count: usize, lease: Duration) -> LeaseJobsRequest {
     LeaseJobsRequest {
         idle_for: None,
+        watch_interval: None,
         tokens: (0..count).map(|_| Uuid::new_v4()).collect(),
         lease,
         worker: "worker-1".to_owned(),

@@ -97,11 +97,12 @@ DECLARE
   admitted record;
 BEGIN
   UPDATE job SET is_new = false WHERE id = job_id
-  RETURNING namespace, job_group, state INTO admitted;
+  RETURNING namespace, job_group, state, due_at INTO admitted;
   PERFORM add_to_count(admitted.namespace, admitted.state, 1);
   IF admitted.state = 'scheduled' THEN
-    -- The workers sleep until the earliest time that they know.
-    PERFORM notify('jobs ' || admitted.namespace) WHERE (SELECT id = job_id OR is_new FROM job
+    -- The watchers sleep until the earliest time that they know.
+    PERFORM announce_later(admitted.namespace, admitted.due_at)
+    WHERE (SELECT id = job_id OR is_new FROM job
       WHERE namespace = admitted.namespace AND state = 'scheduled'
       ORDER BY state_at, position, stored_at LIMIT 1);
   ELSIF promote(admitted.job_group, clock) THEN
@@ -224,6 +225,7 @@ BEGIN
       dying := dying || j;
     ELSE
       PERFORM reschedule(j, j.due_at);
+      PERFORM announce_later(queue, j.due_at) WHERE j.is_started;
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
@@ -378,8 +380,10 @@ BEGIN
           WHERE kind = 'worker ' || j.namespace))
     WHERE id = j.id;
   END CASE;
-  -- Each worker must learn the time of a retry, and check whether it supports a job.
-  IF result IN ('retry', 'postponed', 'unsupported') THEN
+  IF result IN ('retry', 'postponed') THEN
+    PERFORM announce_later(j.namespace, clock + from_ms((request->'delay_ms')::bigint));
+  ELSIF result = 'unsupported' THEN
+    -- Each worker must check whether it supports the job.
     PERFORM notify('jobs ' || j.namespace);
   ELSIF has_ready THEN
     PERFORM announce_due(j.namespace);

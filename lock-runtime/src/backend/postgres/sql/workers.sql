@@ -1,4 +1,11 @@
 -- The polls of workers, and who is woken for a job.
+--
+-- Two workers are *watchers*: they poll at their interval, and learn when the next job is due. The
+-- others poll rarely, and are woken when they are needed. There are two so that one may die.
+--
+-- Both facts about a worker are expiring values under its id: 'idle <namespace>' while it has a
+-- free slot, and 'watcher <namespace>' with its interval in ms. Waking a worker deletes the value
+-- by which it was chosen, and its poll writes that again. So a dead worker is chosen only once.
 
 -- Wakes the idle worker whose row expires first, so that all take turns. Returns false without one.
 CREATE OR REPLACE FUNCTION distributed_lock.wake_worker(queue text)
@@ -19,6 +26,82 @@ BEGIN
   PERFORM notify('jobs ' || queue) WHERE NOT wake_worker(queue);
 END $$;
 
+-- Wakes up to `wanted` idle workers that are no watchers, so that their polls make them some.
+-- Returns false without one.
+CREATE OR REPLACE FUNCTION distributed_lock.recruit_watchers(queue text, wanted bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  watchers text[] := ARRAY(SELECT key FROM expiring_value
+    WHERE kind = 'watcher ' || queue AND until > clock_timestamp());
+  woken text;
+BEGIN
+  -- The row of a worker with a short interval expires first.
+  FOR woken IN SELECT unnest((array_agg(key ORDER BY until))[1:wanted]) FROM expiring_value
+    WHERE kind = 'idle ' || queue AND until > clock_timestamp() AND key <> ALL (watchers)
+  LOOP
+    DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = woken;
+    PERFORM notify('job ' || woken);
+  END LOOP;
+  RETURN FOUND;
+END $$;
+
+-- Makes sure that two workers learn of a job that will be due at `due`.
+CREATE OR REPLACE FUNCTION distributed_lock.announce_later(queue text, due timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  watchers bigint;
+  too_slow text[];
+  woken text;
+BEGIN
+  SELECT count(*), array_agg(key) FILTER (WHERE clock_timestamp() + from_ms(value::bigint) >= due)
+  INTO watchers, too_slow FROM expiring_value
+  WHERE kind = 'watcher ' || queue AND until > clock_timestamp();
+  IF watchers < 2 THEN
+    IF NOT recruit_watchers(queue, 2 - watchers) AND watchers = 0 THEN
+      PERFORM notify('jobs ' || queue);
+    END IF;
+  END IF;
+  -- The others poll in time anyway, and a notification would wake every listening session.
+  FOREACH woken IN ARRAY coalesce(too_slow, '{}') LOOP
+    DELETE FROM expiring_value WHERE kind = 'watcher ' || queue AND key = woken;
+    PERFORM notify('job ' || woken);
+  END LOOP;
+END $$;
+
+-- Returns whether a worker is a watcher from now on. It is, unless two others poll as often.
+CREATE OR REPLACE FUNCTION distributed_lock.offer_watch(queue text, worker_id text, interval_ms bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  -- The watch of a dead worker ends after twice this time.
+  margin interval := from_ms(interval_ms + 2000);
+  others bigint;
+  own_until timestamptz;
+BEGIN
+  SELECT count(*) FILTER (WHERE key <> worker_id AND value::bigint <= interval_ms),
+    max(until) FILTER (WHERE key = worker_id)
+  INTO others, own_until FROM expiring_value
+  WHERE kind = 'watcher ' || queue AND until > clock_timestamp();
+  IF others < 2 AND (own_until > clock_timestamp() + margin) IS NOT TRUE THEN
+    PERFORM set_value('watcher ' || queue, worker_id, interval_ms::text, 2 * margin);
+  ELSIF others >= 2 AND own_until IS NOT NULL THEN
+    DELETE FROM expiring_value WHERE kind = 'watcher ' || queue AND key = worker_id;
+  END IF;
+  RETURN others < 2;
+END $$;
+
+-- Records that a worker cannot watch. Wakes another one if it was a watcher, or if it may just have
+-- been woken to become one.
+CREATE OR REPLACE FUNCTION distributed_lock.decline_watch(queue text, worker_id text)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  DELETE FROM expiring_value WHERE kind = 'watcher ' || queue AND key = worker_id;
+  IF FOUND OR (SELECT count(*) FROM expiring_value
+    WHERE kind = 'watcher ' || queue AND until > clock_timestamp()) < 2
+  THEN
+    PERFORM recruit_watchers(queue, 1);
+  END IF;
+END $$;
+
 -- Returns when there may be a job to lease, or NULL if waiting alone brings none.
 CREATE OR REPLACE FUNCTION distributed_lock.next_job_at(queue text, clock timestamptz)
 RETURNS timestamptz LANGUAGE plpgsql AS $$
@@ -34,30 +117,50 @@ BEGIN
       AND (state_at > clock OR may_expire(id, token)) ORDER BY state_at LIMIT 1));
 END $$;
 
--- Answers a worker's poll. If the worker has slots left, it counts as idle for `idle_ms`.
+-- Answers a worker's poll. If the worker has slots left, it counts as idle for `idle_ms`. If it
+-- sends `interval_ms`, the reply says whether it `is_watcher`. A worker that gets no notifications
+-- sends neither, and polls for itself.
 CREATE OR REPLACE FUNCTION distributed_lock.poll_jobs(request jsonb, queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   next_at timestamptz := next_job_at(queue, clock);
   idle_for interval := from_ms((request->>'idle_ms')::bigint);
   reply jsonb := '{"leased": [], "dead": [], "unsupported": []}';
+  worker_id text := request->>'worker_id';
+  is_full boolean;
+  is_due boolean;
+  is_watcher boolean := false;
 BEGIN
-  -- Most polls find nothing. A running job matters, because this poll may be a resent one.
-  IF next_at <= clock OR EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'running')
+  -- Most polls find nothing. A running job matters only if this poll is resent, and has leased it.
+  IF next_at <= clock OR (EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'running')
+      AND EXISTS (SELECT FROM job WHERE token = ANY (translate(request->>'tokens', '[]', '{}')::uuid[])))
     OR EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported')
   THEN
     reply := lease_jobs(request, queue, clock);
     next_at := next_job_at(queue, clock);
   END IF;
-  IF idle_for IS NULL OR jsonb_array_length(reply->'leased') = jsonb_array_length(request->'tokens') THEN
-    DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = request->>'worker_id';
+  is_full := jsonb_array_length(reply->'leased') = jsonb_array_length(request->'tokens');
+  is_due := (next_at <= clock_timestamp()) IS TRUE;
+  IF idle_for IS NULL OR is_full THEN
+    DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = worker_id;
   ELSIF NOT EXISTS (SELECT FROM expiring_value WHERE kind = 'idle ' || queue
-    AND key = request->>'worker_id' AND until > clock_timestamp() + idle_for / 2)
+    AND key = worker_id AND until > clock_timestamp() + idle_for / 2)
   THEN
-    PERFORM set_value('idle ' || queue, request->>'worker_id', '', idle_for);
+    PERFORM set_value('idle ' || queue, worker_id, '', idle_for);
   END IF;
-  IF next_at <= clock_timestamp() THEN
+  IF is_due THEN
     PERFORM wake_worker(queue);
+  END IF;
+  IF request->>'interval_ms' IS NOT NULL THEN
+    -- A watcher that fills up stays one until it polls without room, because most jobs are short.
+    -- But a due job hides the time of the next one from it.
+    IF is_full AND (is_due OR request->'tokens' = '[]') THEN
+      PERFORM decline_watch(queue, worker_id);
+    ELSE
+      is_watcher := offer_watch(queue, worker_id, (request->'interval_ms')::bigint);
+    END IF;
+    reply := reply || jsonb_build_object('is_watcher', is_watcher);
+    next_at := CASE WHEN is_watcher OR is_due THEN next_at END;
   END IF;
   RETURN reply || jsonb_build_object('next_ms', to_ms(next_at - clock + '999 us'));
 END $$;
@@ -67,6 +170,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.sign_off(queue text, worker_id text,
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = worker_id;
+  PERFORM decline_watch(queue, worker_id);
   PERFORM announce_due(queue) WHERE next_job_at(queue, clock) <= clock;
 END $$;
 

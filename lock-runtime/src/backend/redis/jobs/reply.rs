@@ -11,8 +11,8 @@ use super::repair::RepairStatus;
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
 use crate::backend::jobs::{
-    Cancellation, DeadJob, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, SettleReply,
-    UnsupportedJob,
+    Cancellation, DeadJob, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, PollDuty,
+    SettleReply, UnsupportedJob,
 };
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
@@ -67,6 +67,7 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
         })?,
         next: duration_or_none(next)?,
         lost_to_eviction: lost.first().and_then(number),
+        duty: PollDuty::Itself,
     })
 }
 

@@ -51,6 +51,7 @@ fn call(group: &str) -> NewJob {
 fn request(tokens: &[Uuid]) -> LeaseJobsRequest {
     LeaseJobsRequest {
         idle_for: None,
+        watch_interval: None,
         tokens: tokens.to_vec(),
         lease: LONG,
         worker: "worker".to_owned(),
