@@ -22,7 +22,8 @@ fn dead_letters() -> String {
     format!(
         "INSERT INTO distributed_lock.job (id, namespace, key, position, is_new, state, cause, payload, state_at,
             stored_at, first_due_at, due_at, delay_ms, attempts)
-        SELECT gen_random_uuid(), 'lock:', n, n, false, 'dead', 'exhausted', '', now(), now(), now(), now(), 0, 1
+        SELECT gen_random_uuid(), 'lock:', n, n, false, 'dead', 'exhausted', '', now() - n * interval '1 ms',
+            now(), now(), now(), 0, 1
         FROM generate_series(1, {ROWS}) n"
     )
 }
@@ -157,4 +158,19 @@ async fn many_dead_letters_are_counted_once_and_stay_exact() {
            AND (SELECT distributed_lock.apply('[{"do": "count", "namespace": "lock:"}]')) IS NOT NULL"#,
     );
     assert!((1..100).contains(&visited.parse().unwrap()), "{visited}");
+}
+
+#[tokio::test]
+async fn purge_beside_old_snapshot_passes_each_letter_a_few_times() {
+    let mut server = PostgresServer::start();
+    server.set("autovacuum", "off");
+    let locks = connect(&server.url()).await;
+    server.sql(&dead_letters());
+    let snapshot = session(&server.url(), "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
+    assert_eq!(locks.queue().purge(Duration::ZERO).await.unwrap(), ROWS);
+    assert_eq!(locks.queue().counts().await.unwrap().dead, 0);
+    drop(snapshot);
+    locks.shutdown(TIMEOUT).await;
+    let read = rows_read(&server).await;
+    assert!((ROWS..ROWS * 10).contains(&read), "{read}");
 }

@@ -16,6 +16,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (20, "6ab2ad455625c101"),
     (21, "8daa64283f2544a2"),
     (22, "5e75f84dd349f0e8"),
+    (23, "adab6ccca6f0e11b"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

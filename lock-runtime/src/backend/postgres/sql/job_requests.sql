@@ -203,21 +203,32 @@ CREATE OR REPLACE FUNCTION distributed_lock.sweep_dead_jobs(
   request jsonb, queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
-  j distributed_lock.job;
-  total bigint := 0;
+  -- The requests of one sweep have the same `until_ms`. Each goes on where the last has ended,
+  -- because an old snapshot keeps the deleted rows in the index.
+  sweep text := concat_ws(' ', request->>'until_ms', queue);
+  reached timestamptz := coalesce(get_value('dead sweep', sweep), '-infinity');
+  letter record;
+  total integer := 0;
 BEGIN
-  FOR j IN
-    SELECT * FROM job WHERE namespace = queue AND state = 'dead' AND is_free(tableoid, ctid, xmax)
+  FOR letter IN
+    SELECT id, state_at FROM job
+    WHERE namespace = queue AND state = 'dead' AND state_at >= reached AND is_free(tableoid, ctid, xmax)
     ORDER BY state_at LIMIT (request->'limit')::bigint
   LOOP
-    EXIT WHEN epoch_us(j.state_at) / 1000 > (request->'until_ms')::numeric;
+    EXIT WHEN epoch_us(letter.state_at) / 1000 > (request->'until_ms')::numeric;
     IF (request->'must_retry')::boolean THEN
-      PERFORM append(j.id, clock);
+      PERFORM append(letter.id, clock);
     ELSE
-      PERFORM end_job(j, 'cancelled');
+      DELETE FROM job WHERE id = letter.id;
+      PERFORM set_value('job end ' || queue, letter.id::text, 'cancelled', '10 minutes');
     END IF;
+    reached := letter.state_at;
     total := total + 1;
   END LOOP;
+  IF total > 0 THEN
+    -- Once for all letters, because each update leaves a row version that the next one must pass.
+    PERFORM add_to_count(queue, 'dead', -total) WHERE NOT (request->'must_retry')::boolean;
+    PERFORM set_value('dead sweep', sweep, to_jsonb(reached) #>> '{}', '1 minute');
+  END IF;
   RETURN to_jsonb(total);
 END $$;
-
