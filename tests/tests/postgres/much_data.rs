@@ -174,3 +174,33 @@ async fn purge_beside_old_snapshot_passes_each_letter_a_few_times() {
     let read = rows_read(&server).await;
     assert!((ROWS..ROWS * 10).contains(&read), "{read}");
 }
+
+#[tokio::test]
+async fn queue_that_was_emptied_by_hand_counts_as_empty() {
+    let database = TestDatabase::new();
+    let locks = LockManager::builder()
+        .url(database.url())
+        .max_jobs(2)
+        .connect()
+        .await
+        .unwrap();
+    let queue = locks.queue();
+    for removal in ["TRUNCATE", "DELETE FROM"] {
+        queue.enqueue(remind()).await.unwrap();
+        queue.enqueue(remind()).delay(LONG).await.unwrap();
+        database.sql(&dead_letters());
+        assert_eq!(queue.counts().await.unwrap().scheduled, 1);
+        database.sql(&format!("{removal} distributed_lock.job"));
+        let empty = eventually("no jobs", TIMEOUT, async || {
+            let counts = queue.counts().await.unwrap();
+            counts.due + counts.scheduled + counts.dead == 0
+        });
+        locks.worker().state(locks.clone()).run_until(empty).await.unwrap();
+    }
+    // A new job may come before any poll.
+    for _ in 0..2 {
+        database.sql("TRUNCATE distributed_lock.job");
+        queue.enqueue(remind()).delay(LONG).await.unwrap();
+        assert_eq!(queue.counts().await.unwrap().scheduled, 1);
+    }
+}

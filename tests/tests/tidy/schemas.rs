@@ -17,6 +17,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (21, "8daa64283f2544a2"),
     (22, "5e75f84dd349f0e8"),
     (23, "adab6ccca6f0e11b"),
+    (24, "0672f9a4d242aa40"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

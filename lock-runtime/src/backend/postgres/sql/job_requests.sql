@@ -72,6 +72,10 @@ BEGIN
     PERFORM add_to_count(queue, 'waiting', 0);
     RETURN NULL;
   END IF;
+  -- Otherwise a queue that always has a scheduled job would never be found empty.
+  IF greatest((request->'after_ms')::bigint, (request->'at_ms')::bigint) > 0 THEN
+    PERFORM reset_counts_if_empty(queue);
+  END IF;
   total := coalesce((SELECT jobs + scheduled FROM namespace WHERE name = queue), 0);
   IF total >= (request->'limit')::numeric THEN
     RETURN to_jsonb(total);
@@ -153,9 +157,14 @@ END $$;
 -- Returns what `count_jobs` does, which cannot write.
 CREATE OR REPLACE FUNCTION distributed_lock.count_queue(queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  stored bigint := get_value('dead jobs', queue);
 BEGIN
-  -- Many dead letters are counted once, and `add_to_count` then keeps the number exact.
-  IF get_value('dead jobs', queue) IS NULL AND count_state(queue, 'dead', 1000) = 1000 THEN
+  -- Many dead letters are counted once, and `add_to_count` then keeps the number exact, unless they
+  -- are removed by hand.
+  IF (CASE WHEN stored IS NULL THEN count_state(queue, 'dead', 1000) = 1000
+    ELSE stored <> 0 AND count_state(queue, 'dead', 1) = 0 END)
+  THEN
     IF pg_try_advisory_xact_lock(name_lock_class(), hashtext('jobs ' || queue)) THEN
       PERFORM set_value('dead jobs', queue, count_state(queue, 'dead')::text, '10 minutes');
     END IF;

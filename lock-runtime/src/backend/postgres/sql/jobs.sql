@@ -66,6 +66,16 @@ BEGIN
   END LOOP;
 END $$;
 
+-- Resets the stored numbers of a queue whose jobs were removed by hand.
+CREATE OR REPLACE FUNCTION distributed_lock.reset_counts_if_empty(queue text)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF EXISTS (SELECT FROM namespace WHERE name = queue AND (jobs, scheduled) <> (0, 0)) THEN
+    UPDATE namespace SET jobs = 0, scheduled = 0 WHERE name = queue AND 0 = ALL (
+      SELECT count_state(queue, state, 1) FROM unnest('{scheduled,waiting,running,unsupported}'::text[]) state);
+  END IF;
+END $$;
+
 -- Returns the position of the group's first scheduled job behind `after` whose time has come.
 CREATE OR REPLACE FUNCTION distributed_lock.first_overdue(of_group text, after bigint = 0)
 RETURNS bigint LANGUAGE plpgsql AS $$

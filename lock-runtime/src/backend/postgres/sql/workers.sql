@@ -139,6 +139,9 @@ BEGIN
     reply := lease_jobs(request, queue, clock);
     next_at := next_job_at(queue, clock);
   END IF;
+  IF next_at IS NULL THEN
+    PERFORM reset_counts_if_empty(queue);
+  END IF;
   is_full := jsonb_array_length(reply->'leased') = jsonb_array_length(request->'tokens');
   is_due := (next_at <= clock_timestamp()) IS TRUE;
   IF idle_for IS NULL OR is_full THEN
