@@ -11,8 +11,6 @@ use tokio_postgres::types::Type;
 
 use crate::support::*;
 
-const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/postgres.md");
-
 type Sent = Arc<Mutex<Vec<u32>>>;
 
 #[distributed_lock(key = "copied", on_conflict = "queue", manager = locks)]

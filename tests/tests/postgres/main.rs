@@ -20,6 +20,7 @@ mod open_ties;
 mod operators;
 mod outages;
 mod prepared_jobs;
+mod privileges;
 mod schema;
 mod sessions;
 mod support;

@@ -20,8 +20,6 @@ async fn concurrent_first_connects_install_schema_once() {
 
 #[tokio::test]
 async fn limited_role_works_after_documented_grants() {
-    let guide = include_str!("../../../lock-runtime/src/guide/postgres.md");
-    let grants: String = guide.lines().filter(|line| line.starts_with("GRANT ")).collect();
     each_way_to_own_server(async |server, url| {
         server.sql("CREATE ROLE limited LOGIN");
         let url = url.replace("shop@", "limited@");
@@ -31,7 +29,7 @@ async fn limited_role_works_after_documented_grants() {
         server.sql(SCHEMA);
         let locks = LockManager::connect_lazy(&url).unwrap();
         assert_says(&locks.lock("a").acquire().await.unwrap_err(), "GRANT");
-        server.sql(&grants.replace("TO shop", "TO limited"));
+        server.sql(&grants_from_guide());
         let guard = hold(&locks, "a").await;
         tie(&session(&url, "").await, guard.lease()).await.unwrap();
         guard.release().await.unwrap();

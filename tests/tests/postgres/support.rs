@@ -81,3 +81,11 @@ pub(crate) fn assert_says(error: &impl ToString, text: &str) {
         error.to_string()
     );
 }
+
+pub(crate) const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/postgres.md");
+
+/// Returns the guide's GRANT statements, for the role `limited`.
+pub(crate) fn grants_from_guide() -> String {
+    let grants: String = GUIDE.lines().filter(|line| line.starts_with("GRANT ")).collect();
+    grants.replace("TO shop", "TO limited")
+}

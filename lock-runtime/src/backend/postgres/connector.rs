@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join3;
+use futures_util::future::{OptionFuture, join4};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -12,9 +12,9 @@ use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
 use super::error::no_reply;
 use super::lock_requests::Request;
-use super::schema;
 use super::statements::Batch;
 use super::subscriptions::Subscriptions;
+use super::{privileges, schema};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendResult};
 use crate::background::runtime::RuntimeRef;
@@ -35,6 +35,8 @@ pub(super) struct Connector {
     pub(super) data_loss_epoch: watch::Sender<u64>,
     /// True once a login has succeeded.
     pub(super) has_connected: AtomicBool,
+    /// True once a session has been ready for requests.
+    pub(super) has_been_ready: AtomicBool,
 }
 
 impl Connector {
@@ -73,7 +75,10 @@ impl Connector {
             self.prepare(&connection).await
         };
         match timeout(longest * 2, prepare).await {
-            Ok(Ok(())) => Ok(connection),
+            Ok(Ok(())) => {
+                self.has_been_ready.store(true, Ordering::Relaxed);
+                Ok(connection)
+            }
             Ok(Err(failure)) => Err(connection.explain(failure)),
             Err(_) => {
                 Arc::new(connection).cancel_statements(1);
@@ -84,15 +89,18 @@ impl Connector {
 
     async fn prepare(&self, connection: &Connection) -> BackendResult<()> {
         let namespace = self.namespace.as_deref();
+        let must_check = namespace.is_some() && !self.has_been_ready.load(Ordering::Relaxed);
         let begin = || {
-            join3(
+            join4(
+                OptionFuture::from(must_check.then(|| privileges::check(connection))),
                 schema::CURRENT.is_installed(connection),
                 connection.run(Batch::new(vec![Request::Register { namespace }.into()])),
                 connection.prepare(),
             )
         };
         if connection.had_schema {
-            let (is_current, registered, prepared) = begin().await;
+            let (checked, is_current, registered, prepared) = begin().await;
+            checked.transpose()?;
             if is_current? {
                 return registered.and(prepared);
             }
@@ -104,7 +112,8 @@ impl Connector {
             ));
         }
         schema::CURRENT.install(connection).await?;
-        let (_, registered, prepared) = begin().await;
+        let (checked, _, registered, prepared) = begin().await;
+        checked.transpose()?;
         registered.and(prepared)
     }
 }

@@ -16,11 +16,15 @@ use crate::backend::{Applied, BackendError};
 pub(super) const GRANT_ADVICE: &str =
     "; give this role access with the GRANT statements in `lock_runtime::guide::postgres`";
 
+pub(super) const ROW_SECURITY_ADVICE: &str =
+    "; run `ALTER TABLE … DISABLE ROW LEVEL SECURITY`, or create a policy that allows this role everything";
+
 pub(super) fn classify(error: Error) -> BackendError {
     let mut failure = match error.as_db_error() {
         Some(refusal) => {
             let is_error = refusal.parsed_severity() == Some(Severity::Error);
             let (kind, advice) = match refusal.code().code() {
+                "42501" if refusal.message().contains("row-level security") => (Permanent, ROW_SECURITY_ADVICE),
                 "42501" => (Permanent, GRANT_ADVICE),
                 "25006" => (
                     Transient,

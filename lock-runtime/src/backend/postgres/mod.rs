@@ -15,6 +15,7 @@ pub(crate) mod lock_requests;
 mod parameters;
 mod password_file;
 mod pool;
+mod privileges;
 pub(crate) mod schema;
 mod ssl_mode;
 mod statements;

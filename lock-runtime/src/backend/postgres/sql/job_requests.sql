@@ -5,6 +5,9 @@ RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   queue text := request->>'namespace';
 BEGIN
+  IF row_security_active('job'::regclass) THEN
+    PERFORM require_rows('job');
+  END IF;
   CASE request->>'do'
   WHEN 'enqueue' THEN RETURN enqueue_job(request, queue, clock);
   WHEN 'settle' THEN RETURN to_jsonb(settle(request, requested_job(request), clock));

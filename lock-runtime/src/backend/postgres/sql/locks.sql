@@ -467,6 +467,9 @@ BEGIN
   -- Check for a cached result only after checking the locks. A tied transaction may have committed
   -- a result just before its lock became free.
   IF request ? 'max_result_len' THEN
+    IF row_security_active('expiring_value'::regclass) THEN
+      PERFORM require_rows('expiring_value');
+    END IF;
     cached := get_value('result', names->>0);
   END IF;
   IF cached IS NOT NULL OR (refusals <> '[]' AND request ? 'calls') THEN

@@ -380,6 +380,20 @@ BEGIN
   ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until;
 END $$;
 
+-- Fails if row-level security hides all rows of a table, which would otherwise look empty. Call it
+-- only if `row_security_active`.
+CREATE OR REPLACE FUNCTION distributed_lock.require_rows(relation regclass)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF NOT EXISTS (SELECT FROM pg_policy, unnest(polroles) grantee WHERE polrelid = relation
+    AND polpermissive AND polcmd IN ('*', 'r')
+    AND CASE grantee WHEN 0 THEN true ELSE pg_has_role(grantee, 'USAGE') END)
+  THEN
+    RAISE 'row-level security hides all rows of distributed_lock.% from this role', relation
+    USING ERRCODE = 'insufficient_privilege';
+  END IF;
+END $$;
+
 -- Records the request's namespace. If the request has no namespace, returns all recorded namespaces
 -- instead.
 CREATE OR REPLACE FUNCTION distributed_lock.register(request jsonb)

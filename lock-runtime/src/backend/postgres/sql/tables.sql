@@ -14,11 +14,11 @@ BEGIN
       'drain the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached '
       'results and the last runs of schedules';
   END IF;
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 24) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 25) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
   -- After the rollback of a deploy, the schema stays as it is.
-  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 24);
+  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 25);
 
   -- Detect a first install by the missing sequence. The `version` table is no indicator: it is also
   -- empty after a schema-only restore.
@@ -142,6 +142,6 @@ BEGIN
   -- `ALTER TABLE` locks its table even with `IF NOT EXISTS`.
 
   DELETE FROM distributed_lock.version;
-  INSERT INTO distributed_lock.version VALUES (24, 11);
+  INSERT INTO distributed_lock.version VALUES (25, 11);
 END;
 

@@ -131,6 +131,9 @@ DECLARE
   is_due boolean;
   is_watcher boolean := false;
 BEGIN
+  IF row_security_active('job'::regclass) THEN
+    PERFORM require_rows('job');
+  END IF;
   -- Most polls find nothing. A running job matters only if this poll is resent, and has leased it.
   IF next_at <= clock OR (EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'running')
       AND EXISTS (SELECT FROM job WHERE token = ANY (translate(request->>'tokens', '[]', '{}')::uuid[])))
