@@ -38,6 +38,21 @@ fn guide_line(start: &str) -> &'static str {
     GUIDE.lines().find(|line| line.starts_with(start)).unwrap()
 }
 
+/// Runs a command line with the server's programs. Returns what it has complained about.
+fn shell(line: &str, variables: [(&str, &str); 2]) -> Result<(), String> {
+    let psql = PostgresServer::psql().get_program().to_owned();
+    let mut shell = std::process::Command::new("/bin/sh");
+    shell
+        .env_clear()
+        .env("PATH", std::path::Path::new(&psql).parent().unwrap());
+    let output = shell.envs(variables).args(["-c", line]).output().unwrap();
+    if output.status.success() && output.stderr.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("{output:?}"))
+    }
+}
+
 #[tokio::test]
 async fn logical_replication_moves_results_jobs_and_locks() {
     let (mut old, new) = (PostgresServer::start(), PostgresServer::start());
@@ -88,28 +103,65 @@ async fn logical_replication_moves_results_jobs_and_locks() {
 
 #[tokio::test]
 async fn staging_copy_has_no_jobs_results_or_locks() {
+    copy_to_staging(guide_line("pg_dump ")).await;
+    // This one also leaves out the row with our version.
+    copy_to_staging(r#"pg_dump --schema-only "$PRODUCTION" | psql "$STAGING""#).await;
+}
+
+async fn copy_to_staging(recipe: &str) {
     let (production, staging) = (PostgresServer::start(), PostgresServer::start());
     let locks = connect(&production.url()).await;
     pay(&locks, "payment", 1).await;
     enqueue(&production, &locks, 1).await;
     let _guard = hold(&locks, "held").await;
 
-    let programs = PostgresServer::psql().get_program().to_owned();
-    let programs = std::path::Path::new(&programs).parent().unwrap();
-    let mut shell = std::process::Command::new("/bin/sh");
-    shell
-        .env_clear()
-        .env("PATH", programs)
-        .args(["-c", guide_line("pg_dump ")]);
-    let copied = shell
-        .env("PRODUCTION", production.url())
-        .env("STAGING", staging.url())
-        .output()
-        .unwrap();
-    assert!(copied.status.success() && copied.stderr.is_empty(), "{copied:?}");
+    for server in [&production, &staging] {
+        server.sql("CREATE ROLE limited LOGIN");
+    }
+    production.sql(&grants_from_guide());
+    assert_eq!(
+        shell(recipe, [("PRODUCTION", &production.url()), ("STAGING", &staging.url())]),
+        Ok(())
+    );
 
     assert_eq!(staging.sql("SELECT count(*) FROM distributed_lock.job"), "0");
-    let locks = connect(&staging.url()).await;
+    let locks = connect(&staging.url().replace("shop@", "limited@")).await;
     assert_eq!(pay(&locks, "payment", 2).await, 2);
     assert!(!is_taken(&locks, "held").await);
+}
+
+#[tokio::test]
+async fn restore_brings_back_everything_or_fails_as_a_whole() {
+    restore("custom", guide_line("pg_restore ")).await;
+    restore("plain", guide_line("psql --single")).await;
+}
+
+async fn restore(format: &str, recipe: &str) {
+    let mut server = PostgresServer::start();
+    let (url, backup) = (server.url(), server.folder().join("backup"));
+    let variables = [("DATABASE", &*url), ("BACKUP", backup.to_str().unwrap())];
+    let locks = connect(&url).await;
+    server.sql("SET ROLE shop; CREATE TABLE bookings AS SELECT 1");
+    pay(&locks, "payment", 1).await;
+    enqueue(&server, &locks, 1).await;
+    locks.shutdown(TIMEOUT).await;
+    assert_eq!(
+        shell(
+            &format!(r#"pg_dump --format={format} --file="$BACKUP" "$DATABASE""#),
+            variables
+        ),
+        Ok(())
+    );
+
+    // One service was not stopped.
+    server.restart_empty();
+    connect(&url).await.shutdown(TIMEOUT).await;
+    assert_says(&shell(recipe, variables).unwrap_err(), "already exists");
+    assert_eq!(server.sql("SELECT to_regclass('bookings')"), "");
+
+    server.restart_empty();
+    assert_eq!(shell(recipe, variables), Ok(()));
+    let locks = connect(&url).await;
+    assert_eq!(pay(&locks, "payment", 2).await, 1);
+    assert_eq!(locks.queue().counts().await.unwrap().due, 1);
 }

@@ -105,14 +105,20 @@ async fn script_keeps_lock_timeout_of_its_transaction() {
 
 #[tokio::test]
 async fn dropped_schema_is_recreated_and_leases_are_lost() {
+    let warnings = || {
+        lock_tests::traces::Traces::of_process()
+            .warnings("cached results and jobs are lost")
+            .len()
+    };
     each_way(async |fixture| {
-        let old = hold(fixture.manager(), "a").await;
+        let (old, before) = (hold(fixture.manager(), "a").await, warnings());
         sql(
             &fixture,
             "ALTER SCHEMA distributed_lock RENAME TO gone; COMMIT; DROP SCHEMA gone CASCADE",
         );
         assert!(hold(fixture.manager(), "a").await.fence() > old.fence());
         within(TIMEOUT, "the loss", old.lease().lost()).await;
+        assert_eq!(warnings(), before + 1);
     })
     .await;
 }

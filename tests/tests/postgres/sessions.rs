@@ -41,6 +41,14 @@ async fn serializable_default_behind_pooler_is_left_alone_and_reported_once() {
     assert_eq!(warnings().len(), 0);
     drop(hold(&connect(&pooler.url()).await, "b").await);
     assert_eq!(warnings().len(), 1);
+    let cure = GUIDE
+        .split('`')
+        .find(|part| part.starts_with("ALTER ROLE locks"))
+        .unwrap();
+    server.sql("CREATE ROLE limited LOGIN IN ROLE shop; ALTER DATABASE shop SET default_transaction_isolation = 'serializable'");
+    server.sql(&cure.replace("locks", "limited"));
+    drop(hold(&connect(&pooler.url().replace("shop@", "limited@")).await, "c").await);
+    assert_eq!(warnings().len(), 1);
     let application = session(&pooler.url(), "").await;
     for _ in 0..10 {
         let level = application.query_typed_one("SHOW transaction_isolation", &[]).await;

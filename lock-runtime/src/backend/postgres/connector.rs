@@ -17,7 +17,10 @@ use super::subscriptions::Subscriptions;
 use super::{privileges, schema};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendResult};
+use crate::background::clock::Clock;
+use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
+use crate::sync::Mutex;
 
 #[derive(Default)]
 pub(super) struct Connector {
@@ -37,6 +40,7 @@ pub(super) struct Connector {
     pub(super) has_connected: AtomicBool,
     /// True once a session has been ready for requests.
     pub(super) has_been_ready: AtomicBool,
+    pub(super) lost_schema_warnings: Mutex<LogThrottle>,
 }
 
 impl Connector {
@@ -51,6 +55,8 @@ impl Connector {
     }
 
     pub(super) async fn connect(&self) -> BackendResult<Connection> {
+        // Read this before the login, during which another one may create the schema.
+        let had_schema = self.has_been_ready.load(Ordering::Relaxed);
         let latency = self.background.get().map(|background| background.latency.get());
         // Connecting and logging in take up to eight round trips. Allow time for nine.
         let longest = OPEN_TIMEOUT
@@ -72,6 +78,9 @@ impl Connector {
             if !self.has_connected.swap(true, Ordering::Relaxed) {
                 warn_of_pooler_settings(&connection).await?;
             }
+            if had_schema && !connection.had_schema {
+                self.warn_of_lost_schema();
+            }
             self.prepare(&connection).await
         };
         match timeout(longest * 2, prepare).await {
@@ -84,6 +93,16 @@ impl Connector {
                 Arc::new(connection).cancel_statements(1);
                 Err(no_reply(Applied::No))
             }
+        }
+    }
+
+    fn warn_of_lost_schema(&self) {
+        if self.namespace.is_some() && self.lost_schema_warnings.lock().is_due(Clock::Real.now()) {
+            tracing::warn!(
+                "the schema `distributed_lock` is gone, and is created again; its cached results and jobs are lost, \
+                 so calls with `once` can run a second time; if you are restoring a backup, stop all services and \
+                 begin again, as `lock_runtime::guide::postgres` describes"
+            );
         }
     }
 

@@ -41,7 +41,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 25,
+    version: 26,
     sql: SCHEMA,
 };
 
@@ -65,6 +65,11 @@ const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), 
         AND pg_has_role(grantee, CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)
         AND pg_has_role(grantee, 'USAGE')
     ORDER BY grantee <> grantor, pg_get_userbyid(grantee) = current_user, grantee LIMIT 1) owner";
+
+/// A copy of the database without our rows has an empty table `version`.
+const RESTORE_VERSION: &str = "DO $$ BEGIN
+    IF NOT EXISTS (SELECT FROM distributed_lock.version) THEN CALL distributed_lock.record_version(); END IF;
+END $$";
 
 pub(super) struct Schema<'a> {
     /// The number that `sql` writes to the table `version`.
@@ -101,10 +106,15 @@ impl Schema<'_> {
                 Ok(false) | Err(_) => sleep(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS))).await,
             }
         };
-        // Ignore the error if another process has installed the schema in the meantime.
+        // Ignore the error if another process has installed the schema in the meantime, or if only
+        // the version's row is missing.
         let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
-        if exists.await? && self.is_installed(connection).await? {
-            return Ok(());
+        if exists.await? {
+            // If this fails too, the first error has the better advice.
+            drop(connection.client.batch_execute(RESTORE_VERSION).await);
+            if self.is_installed(connection).await? {
+                return Ok(());
+            }
         }
         let refusal = error.as_db_error().map(|refusal| refusal.message().to_owned());
         let mut failure = classify(error);
