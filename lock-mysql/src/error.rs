@@ -6,6 +6,8 @@ use lock_runtime::store::StoreError;
 use sqlx::Error;
 use sqlx::mysql::MySqlDatabaseError;
 
+use crate::sql::{LOCKS, STATE, VALUES};
+
 pub(crate) const NO_SUCH_TABLE: u16 = 1146;
 pub(crate) const LOCK_WAIT_TIMEOUT: u16 = 1205;
 pub(crate) const DEADLOCK: u16 = 1213;
@@ -40,6 +42,9 @@ pub(crate) fn explain(error: Error) -> StoreError {
         (_, Error::Protocol(text)) if text.contains("authentication plugin") => permanent(USE_PASSWORD),
         (Some(4501), _) => permanent("connect to MySQL Router's read-write port, not to the one that splits reads"),
         (Some(1044 | 1049), _) => permanent("check the database in the URL, create it, and grant the user access"),
+        (Some(1142 | 1143 | NO_SUCH_TABLE), _) if !names_our_table(&reason) => {
+            permanent("check the triggers on the lock tables, because the locks do not use this table themselves")
+        }
         (Some(1142 | 1143 | NO_SUCH_TABLE), _) => permanent(
             "run `lock_mysql::SCHEMA` (the file lock-mysql/src/schema.sql) as a user who may create tables, and \
              grant SELECT, INSERT, UPDATE and DELETE on its tables",
@@ -60,6 +65,12 @@ pub(crate) fn explain(error: Error) -> StoreError {
         }
         _ => transient("check the server's health, the network, and the host and port in the URL"),
     }
+}
+
+fn names_our_table(reason: &str) -> bool {
+    reason
+        .split(['\'', '`', '.', ' '])
+        .any(|word| [LOCKS, VALUES, STATE].contains(&word))
 }
 
 /// Returns true if the server or the user has too many sessions.

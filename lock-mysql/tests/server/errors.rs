@@ -188,3 +188,19 @@ async fn login_that_a_restart_breaks_gets_a_warning_not_on_mariadb() {
     server.restart();
     assert!(refusal(&unencrypted, "`tls-ring`").await.is_permanent());
 }
+
+#[tokio::test]
+async fn schema_is_advised_only_for_our_own_missing_table() {
+    let server = MySqlServer::start();
+    let store = connect(&server.url()).await;
+    let trigger = "CREATE TRIGGER audit BEFORE INSERT ON distributed_lock_locks FOR EACH ROW \
+                   INSERT INTO distributed_lock_locks_audit VALUES (1)";
+    for (cause, cure) in [
+        (trigger, "check the triggers"),
+        ("DROP TABLE distributed_lock_locks", "lock_mysql::SCHEMA"),
+    ] {
+        sql(&server, cause).await;
+        let error = store.try_acquire("key", "token", TTL).await.unwrap_err();
+        assert!(error.to_string().contains(cure), "{error}");
+    }
+}
