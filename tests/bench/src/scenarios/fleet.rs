@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lock_test_postgres::PgBouncer;
+use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::Proxy;
 
-use super::jobs::{compare, cpu_time, new_postgres};
+use super::jobs::{compare, cpu_time, new_postgres, open_snapshot};
 use crate::bench::{Bench, Measured, float};
 use crate::calls::{self, FleetPlan, FleetWork};
 use crate::report::Scenario;
@@ -27,35 +27,118 @@ const CASES: [Case; 4] = [
     ("tick", "a tick that runs for 2 s", FleetWork::Tick),
     HOLD,
 ];
+const POSTGRES_CASES: [Case; 3] = [
+    ("long-job", "an idle second while one job runs", FleetWork::LongJob),
+    ("delayed", "a delayed job", FleetWork::DelayedJob),
+    ("retry", "a job with one retry", FleetWork::RetriedJob),
+];
+const DEAD_LETTERS: &str = "INSERT INTO distributed_lock.job (id, namespace, key, position, is_new, state, cause, payload,
+        state_at, stored_at, first_due_at, due_at, delay_ms, attempts)
+    SELECT gen_random_uuid(), 'lock:', n, n, false, 'dead', 'exhausted', '', clock_timestamp(), now(), now(), now(), 0, 1
+    FROM generate_series(1, 16000) n";
 const FIGURES: [(&str, &str); 3] = [("requests", ""), ("server CPU", "ms"), ("sessions of a replica", "")];
 
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
     each_case(bench, "redis", &CASES, |variant, work, replicas| {
         let server = Server::start(Some(bench.rtt().unwrap_or_default()));
         let read = || Ok((server.commands().context("a proxy")?, server.cpu_seconds()?));
-        measure(bench, variant, &plan(bench, server.url(), work, replicas), read)
+        measure(bench, variant, &plan(bench, server.url(), work, replicas), || {}, read)
     })
 }
 
 pub(crate) fn postgres(bench: &Bench) -> Result<()> {
-    for (backend, cases) in [("postgres", &CASES[..]), ("pgbouncer", &[HOLD])] {
-        each_case(bench, backend, cases, |variant, work, replicas| {
-            let mut server = new_postgres();
-            server.set("max_connections", "700");
-            let pooler = (backend == "pgbouncer").then(|| PgBouncer::to(&server));
-            let port = pooler.as_ref().map_or(server.port(), PgBouncer::port);
-            let proxy = Proxy::with_rtt(port, bench.rtt().unwrap_or_default());
-            let mut sessions = HashMap::new();
-            let read = || Ok((proxy.commands(), float(cpu_time(&server, &mut sessions)?) / 1e9));
-            let plan = plan(bench, server.url_at(proxy.port()), work, replicas);
-            let mut measured = measure(bench, variant, &plan, read)?;
-            measured
-                .figures
-                .push((FIGURES[2].0, sessions.len() as f64 / f64::from(replicas)));
-            Ok(measured)
+    let direct = |variant: &str, work, replicas| {
+        let server = large_postgres();
+        on_postgres(bench, variant, &server, server.port(), |url| {
+            plan(bench, url, work, replicas)
+        })
+    };
+    each_case(bench, "postgres", &[&CASES[..], &POSTGRES_CASES].concat(), direct)?;
+    each_case(bench, "pgbouncer", &[HOLD], |variant, work, replicas| {
+        let server = large_postgres();
+        let pooler = PgBouncer::to(&server);
+        on_postgres(bench, variant, &server, pooler.port(), |url| {
+            plan(bench, url, work, replicas)
+        })
+    })?;
+    for (name, description, work, replicas) in [
+        ("refusal", "a refused call", FleetWork::Refusal, 1),
+        (
+            "one-slot",
+            "a job, with three workers of one slot",
+            FleetWork::OneSlot,
+            3,
+        ),
+    ] {
+        let scenario = Scenario::new(&format!("fleet-small-{name}-postgres"), description);
+        compare(bench, scenario, &[&FIGURES], |variant| direct(variant, work, replicas))?;
+    }
+    beside_snapshot(bench)
+}
+
+/// Measures the same work without and with an old snapshot.
+fn beside_snapshot(bench: &Bench) -> Result<()> {
+    const FIGURES: [(&str, &str); 3] = [("server CPU", "ms"), ("without a snapshot", "ms"), ("growth", "")];
+    for (name, description, work, replicas, age) in [
+        (
+            "hold",
+            "a hold that four replicas want, after a minute",
+            FleetWork::Hold,
+            4,
+            60,
+        ),
+        ("purge", "purging one of 16,000 dead letters", FleetWork::Purge, 1, 0),
+    ] {
+        let scenario = Scenario::new(&format!("fleet-snapshot-{name}-postgres"), description);
+        compare(bench, scenario, &[&FIGURES], |variant| {
+            let cpu_time = |snapshot_age: Option<u64>| {
+                let server = large_postgres();
+                let _snapshot = snapshot_age.map(|_| open_snapshot(&server)).transpose()?;
+                let warm_up = Duration::from_secs(snapshot_age.unwrap_or(0).max(1));
+                let plan = |url| FleetPlan {
+                    warm_up,
+                    ..plan(bench, url, work, replicas)
+                };
+                anyhow::Ok(on_postgres(bench, variant, &server, server.port(), plan)?.figures[1].1)
+            };
+            let (alone, beside) = (cpu_time(None)?, cpu_time(Some(bench.size(age, 0)))?);
+            Ok(Measured::of(&[
+                (FIGURES[0].0, beside),
+                (FIGURES[1].0, alone),
+                (FIGURES[2].0, beside / alone),
+            ]))
         })?;
     }
     Ok(())
+}
+
+fn large_postgres() -> PostgresServer {
+    let mut server = new_postgres();
+    server.set("max_connections", "700");
+    server
+}
+
+/// `port` is that of the server or of its pooler. `plan` gets the URL for the replicas.
+fn on_postgres(
+    bench: &Bench,
+    variant: &str,
+    server: &PostgresServer,
+    port: u16,
+    plan: impl FnOnce(String) -> FleetPlan,
+) -> Result<Measured> {
+    let proxy = Proxy::with_rtt(port, bench.rtt().unwrap_or_default());
+    let (plan, mut sessions) = (plan(server.url_at(proxy.port())), HashMap::new());
+    let prepare = || {
+        if plan.work == FleetWork::Purge {
+            server.sql(DEAD_LETTERS);
+        }
+    };
+    let read = || Ok((proxy.commands(), float(cpu_time(server, &mut sessions)?) / 1e9));
+    let mut measured = measure(bench, variant, &plan, prepare, read)?;
+    measured
+        .figures
+        .push((FIGURES[2].0, sessions.len() as f64 / f64::from(plan.replicas)));
+    Ok(measured)
 }
 
 fn each_case(
@@ -79,19 +162,23 @@ fn plan(bench: &Bench, url: String, work: FleetWork, replicas: u32) -> FleetPlan
         url,
         replicas,
         work,
+        warm_up: Duration::from_secs(4),
         time,
     }
 }
 
-/// `read` returns the requests so far, and the server's CPU time in seconds.
+/// `prepare` runs after the warm-up. `read` returns the requests so far, and the server's CPU time
+/// in seconds.
 fn measure(
     bench: &Bench,
     variant: &str,
     plan: &FleetPlan,
+    prepare: impl FnOnce(),
     mut read: impl FnMut() -> Result<(usize, f64)>,
 ) -> Result<Measured> {
     let mut program = Worker::start(&calls::program(bench, variant)?, plan)?;
     program.ready()?;
+    prepare();
     let before = read()?;
     program.go()?;
     program.ready()?;

@@ -106,10 +106,7 @@ fn idle(bench: &Bench, backend: &str) -> Result<()> {
     let scenario = Scenario::new(&format!("jobs-idle-{backend}"), &description);
     compare(bench, scenario, &[&[("server CPU", "ms/s")]], |variant| {
         let server = new_postgres();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (snapshot, connection) = runtime.block_on(tokio_postgres::connect(&server.url(), NoTls))?;
-        runtime.spawn(connection);
-        runtime.block_on(snapshot.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1"))?;
+        let _snapshot = open_snapshot(&server)?;
         let proxy = Proxy::with_rtt(server.port(), rtt);
         let urls = [server.url(), server.url_at(proxy.port())];
         let _program = start(bench, variant, urls, JobWork::Idle, jobs)?;
@@ -118,6 +115,15 @@ fn idle(bench: &Bench, backend: &str) -> Result<()> {
         let nanoseconds = rate(bench.size(20, 1), || cpu_time(&server, &mut sessions))?;
         Ok(Measured::of(&[("server CPU", nanoseconds / 1e6)]))
     })
+}
+
+/// Keeps VACUUM from removing any row, until the returned value is dropped.
+pub(super) fn open_snapshot(server: &PostgresServer) -> Result<impl Sized + use<>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (snapshot, connection) = runtime.block_on(tokio_postgres::connect(&server.url(), NoTls))?;
+    runtime.spawn(connection);
+    runtime.block_on(snapshot.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1"))?;
+    Ok((snapshot, runtime))
 }
 
 /// Returns the CPU time of the clients' sessions, in nanoseconds. `sessions` remembers those that have ended.

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::sleep;
@@ -23,6 +23,18 @@ async fn job() -> Result<(), LockError> {
     body(Duration::ZERO).await
 }
 
+#[distributed_lock(key = "slow:<number>", on_conflict = "queue")]
+async fn slow_job(number: u32, time: Duration) -> Result<(), LockError> {
+    body(time).await
+}
+
+#[distributed_lock(key = "fleet", on_conflict = "queue", retry_delay = "100ms")]
+async fn retried_job() -> Result<()> {
+    static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
+    ensure!(ATTEMPTS.fetch_add(1, Ordering::Relaxed) % 2 == 1, "the first attempt");
+    Ok(body(Duration::ZERO).await?)
+}
+
 async fn body(time: Duration) -> Result<(), LockError> {
     sleep(time).await;
     DONE.fetch_add(1, Ordering::Relaxed);
@@ -38,7 +50,11 @@ pub(crate) async fn run(plan: &FleetPlan) -> Result<()> {
         start(plan.work, locks, &mut tasks);
         sleep(SECOND / 25).await;
     }
-    sleep(SECOND * 4).await;
+    let (first, queue) = (&replicas[0], replicas[0].queue());
+    if plan.work == FleetWork::LongJob {
+        queue.enqueue(slow_job(0, DAY)).await?;
+    }
+    sleep(plan.warm_up).await;
     if plan.work == FleetWork::Tick {
         // Begin a second before the next tick.
         let passed = (UNIX_EPOCH.elapsed()? + SECOND).as_secs_f64() % PERIOD.as_secs_f64();
@@ -47,18 +63,32 @@ pub(crate) async fn run(plan: &FleetPlan) -> Result<()> {
     block_in_place(wait_for_driver)?;
     let (began, before) = (Instant::now(), DONE.load(Ordering::Relaxed));
     match plan.work {
-        FleetWork::Idle => sleep(plan.time * 2).await,
+        FleetWork::Idle | FleetWork::LongJob => sleep(plan.time * 2).await,
         FleetWork::Hold => sleep(plan.time).await,
         FleetWork::Tick => sleep(PERIOD).await,
-        FleetWork::Job => {
-            while began.elapsed() < plan.time {
-                replicas[0].queue().enqueue(job()).await?;
-                sleep(SECOND / 4).await;
-            }
+        FleetWork::Job => repeat(plan, SECOND / 4, |_| queue.enqueue(job())).await?,
+        FleetWork::DelayedJob => repeat(plan, SECOND / 2, |_| queue.enqueue(job()).delay(SECOND / 5)).await?,
+        FleetWork::RetriedJob => repeat(plan, SECOND / 2, |_| queue.enqueue(retried_job())).await?,
+        FleetWork::OneSlot => {
+            let enqueue = |number| {
+                queue
+                    .enqueue(slow_job(number, SECOND / 5))
+                    .delay(SECOND / 5 * (number % 2))
+            };
+            repeat(plan, SECOND / 5, enqueue).await?;
         }
+        FleetWork::Refusal => {
+            let _guard = first.lock("held").acquire().await?;
+            let call = async |_| {
+                first.lock("held").try_acquire().await?;
+                body(Duration::ZERO).await
+            };
+            repeat(plan, SECOND / 25, call).await?;
+        }
+        FleetWork::Purge => DONE.store(queue.purge(Duration::ZERO).await?, Ordering::Relaxed),
     }
     let units = match plan.work {
-        FleetWork::Idle => began.elapsed().as_secs(),
+        FleetWork::Idle | FleetWork::LongJob => began.elapsed().as_secs(),
         _ => DONE.load(Ordering::Relaxed) - before,
     };
     if let Some(ended) = tasks.try_join_next() {
@@ -69,9 +99,22 @@ pub(crate) async fn run(plan: &FleetPlan) -> Result<()> {
     Ok(())
 }
 
+/// The pause keeps the requests out of each other's batches.
+async fn repeat<T, F>(plan: &FleetPlan, pause: Duration, step: impl Fn(u32) -> F) -> Result<()>
+where
+    F: Future<Output = Result<T, LockError>>,
+{
+    let began = Instant::now();
+    for number in (0..).take_while(|_| began.elapsed() < plan.time) {
+        step(number).await?;
+        sleep(pause).await;
+    }
+    Ok(())
+}
+
 fn start(work: FleetWork, locks: &LockManager, tasks: &mut JoinSet<Result<(), LockError>>) {
     match work {
-        FleetWork::Idle => {
+        FleetWork::Idle | FleetWork::LongJob => {
             for number in 0..10 {
                 tasks.spawn(
                     locks
@@ -83,7 +126,11 @@ fn start(work: FleetWork, locks: &LockManager, tasks: &mut JoinSet<Result<(), Lo
             tasks.spawn(locks.worker().run_until(pending::<()>()))
         }
         // The polls of idle workers belong to the other scenario.
-        FleetWork::Job => tasks.spawn(locks.worker().poll_interval(DAY).run_until(pending::<()>())),
+        FleetWork::Job | FleetWork::DelayedJob | FleetWork::RetriedJob => {
+            tasks.spawn(locks.worker().poll_interval(DAY).run_until(pending::<()>()))
+        }
+        FleetWork::OneSlot => tasks.spawn(locks.worker().concurrency(1).run_until(pending::<()>())),
+        FleetWork::Refusal | FleetWork::Purge => return,
         FleetWork::Tick => tasks.spawn(locks.lock("tick").every(PERIOD, |_| body(SECOND * 2))),
         FleetWork::Hold => {
             let locks = locks.clone();

@@ -124,12 +124,13 @@ pub(crate) enum JobWork {
 }
 
 /// The input for the scenarios `fleet-*`. The program is ready before its work, and again after it.
-/// The output is the number of seconds, jobs, ticks or holds.
+/// The output is the number of seconds, jobs, ticks, calls or dead letters.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct FleetPlan {
     pub(crate) url: String,
     pub(crate) replicas: u32,
     pub(crate) work: FleetWork,
+    pub(crate) warm_up: Duration,
     pub(crate) time: Duration,
 }
 
@@ -137,8 +138,20 @@ pub(crate) struct FleetPlan {
 pub(crate) enum FleetWork {
     /// Each replica has a worker, an election and ten schedules.
     Idle,
+    /// Like `Idle`, while one job runs all the time.
+    LongJob,
     /// Each replica has a worker, and one job runs at a time.
     Job,
+    /// Like `Job`, with a delay.
+    DelayedJob,
+    /// Like `Job`, and the first attempt fails.
+    RetriedJob,
+    /// Each replica has a worker with one slot and the default interval. Every other job is delayed.
+    OneSlot,
+    /// One replica keeps calling for a held key, without waiting.
+    Refusal,
+    /// One replica deletes the dead letters.
+    Purge,
     /// Each replica has a schedule, whose tick runs for 2 s.
     Tick,
     /// Each replica keeps calling for one key, which it holds for 20 ms.

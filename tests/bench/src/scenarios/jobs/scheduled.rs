@@ -1,6 +1,4 @@
 //! Scenarios `jobs-scheduled-*`: how much a million jobs for a later time slow down the other jobs.
-//!
-//! The driver schedules them itself, because `lock-bench-calls` must also build with revisions that cannot.
 
 use std::time::Duration;
 
