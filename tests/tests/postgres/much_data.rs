@@ -98,6 +98,9 @@ async fn plans_for_empty_tables_read_neither_results_nor_dead_letters() {
     let unknown = cancel("00000000-0000-4000-8000-000000000000");
     let planned = session(&server.url().replace("shop@", "postgres@"), &unknown).await;
     server.sql(&format!("{}; {}", results("1 day"), dead_letters()));
+    server.sql(&format!(
+        "INSERT INTO distributed_lock.horizon SELECT n, 4000000000000000 + n FROM generate_series(1, {ROWS}) n"
+    ));
     // Otherwise the dead letters would be counted once.
     server.sql(&format!(
         "INSERT INTO distributed_lock.expiring_value VALUES ('dead jobs', 'lock:', {ROWS}, 'infinity')"

@@ -1,10 +1,17 @@
+-- Returns the row of a lock's horizon, if it has one. The planner inlines it. With `name =`, a plan
+-- for an empty table would take the order from the index on `number`, and read all locks' horizons.
+CREATE OR REPLACE FUNCTION distributed_lock.stored_horizon(lock_name text)
+RETURNS SETOF bigint LANGUAGE sql STABLE AS $$
+  SELECT number FROM distributed_lock.horizon WHERE name BETWEEN lock_name AND lock_name
+  ORDER BY name DESC, number DESC LIMIT 1
+$$;
+
 -- Returns the lock's horizon: all of its holder and waiter rows with a lower number have been
 -- deleted, so searches start there.
 CREATE OR REPLACE FUNCTION distributed_lock.horizon_of(lock_name text)
 RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1),
-    0);
+  RETURN coalesce((SELECT * FROM stored_horizon(lock_name)), 0);
 END $$;
 
 -- Tests whether a holder or waiter row belongs to `lock_name` and has a number of at least `low`.
@@ -17,14 +24,12 @@ AS $$ SELECT name || '' = lock_name AND number >= low $$;
 CREATE OR REPLACE FUNCTION distributed_lock.holders(lock_name text)
 RETURNS SETOF distributed_lock.holder LANGUAGE sql STABLE
 AS $$ SELECT * FROM distributed_lock.holder WHERE distributed_lock.is_of(name, fence, lock_name,
-  coalesce((SELECT h.number FROM distributed_lock.horizon h
-    WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
+  coalesce((SELECT * FROM distributed_lock.stored_horizon(lock_name)), 0)) $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.waiters(lock_name text)
 RETURNS SETOF distributed_lock.waiter LANGUAGE sql STABLE
 AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, number, lock_name,
-  coalesce((SELECT h.number FROM distributed_lock.horizon h
-    WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
+  coalesce((SELECT * FROM distributed_lock.stored_horizon(lock_name)), 0)) $$;
 
 -- Advances a lock's horizon to its oldest live row, so that searches skip the deleted rows below
 -- it. Returns the pid of a session whose old snapshot blocks VACUUM, or NULL if none is found.
@@ -440,8 +445,7 @@ BEGIN
     started := clock_timestamp();
     SELECT h.number, EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, h.number))
       OR EXISTS (SELECT FROM waiter w WHERE is_of(name, w.number, lock_name, h.number))
-    INTO low, is_used FROM (SELECT coalesce((SELECT number FROM horizon
-      WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS number OFFSET 0) h;
+    INTO low, is_used FROM (SELECT coalesce((SELECT * FROM stored_horizon(lock_name)), 0) AS number OFFSET 0) h;
     highest_horizon := greatest(highest_horizon, low);
     IF is_slow_search(started) THEN
       slow := slow || lock_name;

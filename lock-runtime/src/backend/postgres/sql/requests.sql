@@ -69,8 +69,7 @@ BEGIN
       SELECT lock_name, acquirer, acquirer_value, 'exclusive', next_fence(low), lease_ms, false,
         clock_timestamp() + from_ms(lease_ms)
       FROM (SELECT clock_timestamp() AS started,
-        coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1),
-          0) AS low OFFSET 0) h
+        coalesce((SELECT * FROM stored_horizon(lock_name)), 0) AS low OFFSET 0) h
       WHERE CASE WHEN released IS NOT NULL THEN true
         WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
         WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
@@ -126,8 +125,7 @@ BEGIN
   END LOOP;
   SELECT array_agg(a.place), max(low) INTO places, highest_horizon
   FROM (SELECT ordinality AS place, value->'names'->>0 AS lock_name, clock_timestamp() AS started,
-      coalesce((SELECT number FROM horizon
-        WHERE name = value->'names'->>0 ORDER BY number DESC LIMIT 1), 0) AS low
+      coalesce((SELECT * FROM stored_horizon(value->'names'->>0)), 0) AS low
     FROM jsonb_array_elements(requests) WITH ORDINALITY
     WHERE value->>'do' = 'acquire' AND value->>'mode' <> 'permits' AND value->'names'->1 IS NULL
       AND NOT value ?| '{max_result_len,fences}' AND value->'names'->>0 <> ALL (repeated)

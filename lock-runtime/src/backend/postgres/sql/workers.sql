@@ -11,7 +11,8 @@
 CREATE OR REPLACE FUNCTION distributed_lock.wake_worker(queue text)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
-  woken text := (SELECT (array_agg(key ORDER BY until))[1] FROM expiring_value
+  -- Sort by an expression. For a plain `until`, PostgreSQL 18 reads that column's whole index.
+  woken text := (SELECT (array_agg(key ORDER BY until - now()))[1] FROM expiring_value
     WHERE kind = 'idle ' || queue AND until > clock_timestamp());
 BEGIN
   DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = woken;
@@ -36,7 +37,8 @@ DECLARE
   woken text;
 BEGIN
   -- The row of a worker with a short interval expires first.
-  FOR woken IN SELECT unnest((array_agg(key ORDER BY until))[1:wanted]) FROM expiring_value
+  FOR woken IN SELECT unnest((array_agg(key ORDER BY until - now()))[1:wanted])
+    FROM expiring_value
     WHERE kind = 'idle ' || queue AND until > clock_timestamp() AND key <> ALL (watchers)
   LOOP
     DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = woken;
