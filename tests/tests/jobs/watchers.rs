@@ -201,3 +201,25 @@ async fn watchers_with_longer_interval_do_not_slow_down_others() {
     fleet.enqueue_in_transaction(1);
     fleet.until_started(1).await;
 }
+
+#[tokio::test]
+async fn watcher_that_stops_is_not_replaced_by_frozen_one_alone() {
+    let mut fleet = Fleet::with_intervals(&[LONG, LONG, LONG * 2]).await;
+    fleet.replicas[0].proxy.freeze();
+    fleet.enqueue(1, ms(4_000), Action::Succeed).await;
+    // The frozen worker's watch ends meanwhile, but it still counts as idle.
+    sleep(ms(1_200)).await;
+    let replica = fleet.replicas.remove(1);
+    replica.worker.stop().await;
+    fleet.until_started(1).await;
+}
+
+#[tokio::test]
+async fn burst_of_later_jobs_wakes_two_workers() {
+    let fleet = Fleet::with_intervals(&[LONG; 5]).await;
+    let messages = fleet.database.sql(
+        "SET search_path = distributed_lock; SELECT announce_later('lock:', now()) FROM generate_series(1, 10);
+        SHOW distributed_lock.messages",
+    );
+    assert_eq!(messages.matches("job").count(), 2, "{messages}");
+}

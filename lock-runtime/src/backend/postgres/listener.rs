@@ -19,7 +19,8 @@ use crate::background::backoff::JitteredBackoff;
 
 const CHANNEL: &str = "distributed_lock";
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// A standby then pings with every second poll.
+const PING_INTERVAL: Duration = Duration::from_secs(9);
 /// How long a test notification may take to arrive, after the server has confirmed it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delays before a `notifications_url` that has delivered nothing is tried again.

@@ -41,7 +41,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 27,
+    version: 28,
     sql: SCHEMA,
 };
 

@@ -3,9 +3,9 @@
 -- Two workers are *watchers*: they poll at their interval, and learn when the next job is due. The
 -- others poll rarely, and are woken when they are needed. There are two so that one may die.
 --
--- Both facts about a worker are expiring values under its id: 'idle <namespace>' while it has a
--- free slot, and 'watcher <namespace>' with its interval in ms. Waking a worker deletes the value
--- by which it was chosen, and its poll writes that again. So a dead worker is chosen only once.
+-- Both facts about a worker are expiring values under its id, which hold its interval in ms:
+-- 'idle <namespace>' while it has a free slot, and 'watcher <namespace>'. Waking a worker ends the
+-- value by which it was chosen, and its poll writes that again. So a dead one is soon forgotten.
 
 -- Wakes the idle worker whose row expires first, so that all take turns. Returns false without one.
 CREATE OR REPLACE FUNCTION distributed_lock.wake_worker(queue text)
@@ -27,7 +27,15 @@ BEGIN
   PERFORM notify('jobs ' || queue) WHERE NOT wake_worker(queue);
 END $$;
 
--- Wakes up to `wanted` idle workers that are no watchers, so that their polls make them some.
+-- Wakes a worker, whose poll makes it a watcher. Until then it counts as one without an interval,
+-- so that a burst of jobs wakes no further workers.
+CREATE OR REPLACE FUNCTION distributed_lock.wake_watcher(queue text, worker_id text)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM set_value('watcher ' || queue, worker_id, '', '1 s'), notify('job ' || worker_id);
+END $$;
+
+-- Wakes up to `wanted` idle workers that are no watchers yet, those with short intervals first.
 -- Returns false without one.
 CREATE OR REPLACE FUNCTION distributed_lock.recruit_watchers(queue text, wanted bigint)
 RETURNS boolean LANGUAGE plpgsql AS $$
@@ -36,13 +44,13 @@ DECLARE
     WHERE kind = 'watcher ' || queue AND until > clock_timestamp());
   woken text;
 BEGIN
-  -- The row of a worker with a short interval expires first.
-  FOR woken IN SELECT unnest((array_agg(key ORDER BY until - now()))[1:wanted])
+  -- A worker without an interval is from an earlier release, and cannot watch.
+  FOR woken IN SELECT unnest((array_agg(key ORDER BY value::bigint, until DESC))[1:wanted])
     FROM expiring_value
-    WHERE kind = 'idle ' || queue AND until > clock_timestamp() AND key <> ALL (watchers)
+    WHERE kind = 'idle ' || queue AND until > clock_timestamp() AND value <> '' AND key <> ALL (watchers)
   LOOP
     DELETE FROM expiring_value WHERE kind = 'idle ' || queue AND key = woken;
-    PERFORM notify('job ' || woken);
+    PERFORM wake_watcher(queue, woken);
   END LOOP;
   RETURN FOUND;
 END $$;
@@ -53,9 +61,9 @@ RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   watchers bigint;
   too_slow text[];
-  woken text;
 BEGIN
-  SELECT count(*), array_agg(key) FILTER (WHERE clock_timestamp() + from_ms(value::bigint) >= due)
+  SELECT count(*),
+    array_agg(key) FILTER (WHERE clock_timestamp() + from_ms(nullif(value, '')::bigint) >= due)
   INTO watchers, too_slow FROM expiring_value
   WHERE kind = 'watcher ' || queue AND until > clock_timestamp();
   IF watchers < 2 THEN
@@ -64,10 +72,7 @@ BEGIN
     END IF;
   END IF;
   -- The others poll in time anyway, and a notification would wake every listening session.
-  FOREACH woken IN ARRAY coalesce(too_slow, '{}') LOOP
-    DELETE FROM expiring_value WHERE kind = 'watcher ' || queue AND key = woken;
-    PERFORM notify('job ' || woken);
-  END LOOP;
+  PERFORM wake_watcher(queue, woken) FROM unnest(too_slow) woken;
 END $$;
 
 -- Returns whether a worker is a watcher from now on. It is, unless two others poll as often.
@@ -79,7 +84,7 @@ DECLARE
   others bigint;
   own_until timestamptz;
 BEGIN
-  SELECT count(*) FILTER (WHERE key <> worker_id AND value::bigint <= interval_ms),
+  SELECT count(*) FILTER (WHERE key <> worker_id AND nullif(value, '')::bigint <= interval_ms),
     max(until) FILTER (WHERE key = worker_id)
   INTO others, own_until FROM expiring_value
   WHERE kind = 'watcher ' || queue AND until > clock_timestamp();
@@ -91,16 +96,18 @@ BEGIN
   RETURN others < 2;
 END $$;
 
--- Records that a worker cannot watch. Wakes another one if it was a watcher, or if it may just have
--- been woken to become one.
+-- Records that a worker cannot watch, and wakes others if watchers are missing.
 CREATE OR REPLACE FUNCTION distributed_lock.decline_watch(queue text, worker_id text)
 RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  vacancies bigint;
 BEGIN
   DELETE FROM expiring_value WHERE kind = 'watcher ' || queue AND key = worker_id;
-  IF FOUND OR (SELECT count(*) FROM expiring_value
-    WHERE kind = 'watcher ' || queue AND until > clock_timestamp()) < 2
-  THEN
-    PERFORM recruit_watchers(queue, 1);
+  -- Even if two watchers remain, they may have a longer interval than this one.
+  vacancies := greatest(FOUND::integer, 2 - (SELECT count(*) FROM expiring_value
+    WHERE kind = 'watcher ' || queue AND until > clock_timestamp()));
+  IF vacancies > 0 THEN
+    PERFORM recruit_watchers(queue, vacancies);
   END IF;
 END $$;
 
@@ -154,7 +161,7 @@ BEGIN
   ELSIF NOT EXISTS (SELECT FROM expiring_value WHERE kind = 'idle ' || queue
     AND key = worker_id AND until > clock_timestamp() + idle_for / 2)
   THEN
-    PERFORM set_value('idle ' || queue, worker_id, '', idle_for);
+    PERFORM set_value('idle ' || queue, worker_id, coalesce(request->>'interval_ms', ''), idle_for);
   END IF;
   IF is_due THEN
     PERFORM wake_worker(queue);
