@@ -7,6 +7,7 @@ mod confirm;
 mod encoded_key;
 mod hold_status;
 mod holders;
+mod job_arguments;
 mod mysql;
 mod output;
 mod queue;
@@ -28,6 +29,7 @@ use lock_runtime::LockError;
 use lock_runtime::jobs::Ticket;
 use lock_runtime::postgres::SCHEMA;
 
+use crate::job_arguments::JobArguments;
 use crate::server::ServerArgs;
 
 const AFTER_HELP: &str = "\
@@ -84,6 +86,8 @@ enum OperatorCommand {
         /// Also print the value of the cached result, which may contain personal data
         #[arg(long)]
         value: bool,
+        #[command(flatten)]
+        arguments: JobArguments,
     },
     /// Show the longest-held locks, refreshed every second
     Watch {
@@ -113,6 +117,8 @@ enum OperatorCommand {
     Queue {
         #[command(subcommand)]
         change: Option<QueueChange>,
+        #[command(flatten)]
+        arguments: JobArguments,
     },
     /// List the periodic jobs with their last success and error, those with a problem first
     Schedules {
@@ -222,12 +228,19 @@ async fn operate(server: ServerArgs, command: OperatorCommand, json: bool) -> Re
     let server = server.connect();
     match command {
         OperatorCommand::List { prefix, older_than } => holders::list(&server.await?, &prefix, older_than, json).await,
-        OperatorCommand::Show { key, value } => show::run(&server.await?, &key, value, json).await,
+        OperatorCommand::Show { key, value, arguments } => {
+            show::run(&server.await?, &key, value, arguments, json).await
+        }
         OperatorCommand::Watch { prefix } => watch::run(&server.await?, &prefix, json).await,
         OperatorCommand::Release { key, yes } => release::run(&server.await?, &key, yes, json).await,
         OperatorCommand::Forget { key, yes } => holders::forget(&server.await?, &key, yes, json).await,
-        OperatorCommand::Queue { change: None } => queue::show(&server.await?, json).await,
-        OperatorCommand::Queue { change: Some(change) } => queue::change(&server.await?, change, json).await,
+        OperatorCommand::Queue { change, arguments } => match change {
+            None => queue::show(&server.await?, arguments, json).await,
+            Some(_) if arguments.are_shown => Err(CliError::Usage(
+                "`--arguments` applies only to the list of jobs; write `queue --arguments` without a subcommand".into(),
+            )),
+            Some(change) => queue::change(&server.await?, change, json).await,
+        },
         OperatorCommand::Schedules { change } => match change {
             None => schedules::list(&server.await?, json).await,
             Some(ScheduleChange::Retry { key }) => schedules::retry(&server.await?, &key, json).await,

@@ -12,6 +12,7 @@ use lock_runtime::{Holder, LockError, admin};
 use serde_json::{Value, json};
 
 use crate::holders::owner_and_others;
+use crate::job_arguments::JobArguments;
 use crate::output::{Table, age, date, duration, print_line, printable, report, time_until, timestamp};
 use crate::server::Server;
 use crate::{CliError, Exit, QueueChange, confirm};
@@ -120,17 +121,20 @@ pub(crate) async fn search(queue: &Queue, state: JobState, mut visit: impl FnMut
     }
 }
 
-pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliError> {
+pub(crate) async fn show(server: &Server, arguments: JobArguments, as_json: bool) -> Result<Exit, CliError> {
     let jobs = Overview::read(server, server.namespaces().await?).await?;
     let (counts, scheduled, dead) = (&jobs.counts, &jobs.scheduled, &jobs.dead);
     if as_json {
-        let counts = jobs.counts_json();
-        let dead = dead.iter().map(|(namespace, job)| dead_letter_json(namespace, job));
-        counts
-            .chain(jobs.unfinished.iter().map(Unfinished::json))
-            .chain(scheduled.iter().map(|(namespace, job)| scheduled_json(namespace, job)))
-            .chain(dead)
-            .try_for_each(print_line)?;
+        jobs.counts_json().try_for_each(print_line)?;
+        for unfinished in &jobs.unfinished {
+            print_line(arguments.add_to(unfinished.json(), &unfinished.job))?;
+        }
+        for (namespace, job) in scheduled {
+            print_line(arguments.add_to(scheduled_json(namespace, job), job))?;
+        }
+        for (namespace, job) in dead {
+            print_line(arguments.add_to(dead_letter_json(namespace, job), job))?;
+        }
     } else if counts.is_empty() {
         eprintln!("there are no jobs {server}");
     } else {
@@ -143,6 +147,8 @@ pub(crate) async fn show(server: &Server, as_json: bool) -> Result<Exit, CliErro
         print_jobs(heading, &jobs.unfinished, total(count_unfinished))?;
         print_scheduled(scheduled.iter().map(|(_, job)| job), total(|counts| counts.scheduled))?;
         print_dead_letters(dead.iter().map(|(_, job)| job), total(|counts| counts.dead))?;
+        let unfinished = jobs.unfinished.iter().map(|unfinished| &unfinished.job);
+        arguments.print(unfinished.chain(scheduled.iter().chain(dead).map(|(_, job)| job)))?;
     }
     Ok(Exit::Success)
 }
@@ -324,7 +330,7 @@ impl FirstJob {
 
 pub(crate) struct Unfinished {
     namespace: String,
-    job: Job,
+    pub(crate) job: Job,
     /// Who holds the job's lock, unless that is the job's own worker.
     waits_for: Option<String>,
     /// The first job of the key, if that is known to be another job.

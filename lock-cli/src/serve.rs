@@ -31,6 +31,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use crate::holders::Held;
+use crate::job_arguments::JobArguments;
 use crate::output::print_line;
 use crate::queue::{Overview, Unfinished, dead_letter_json, scheduled_json};
 use crate::schedules::{self, Scheduled};
@@ -225,7 +226,7 @@ impl Site {
 /// Returns what `show --json` prints for a key, and its warnings.
 async fn key(State(site): State<Arc<Site>>, Json(key): Json<String>) -> Result<Json<Value>, Refusal> {
     let (reports, warnings) = show::find(&site.server, &key).await.map_err(failed)?;
-    let reports = Value::from_iter(reports.iter().map(|report| report.json(false)));
+    let reports = Value::from_iter(reports.iter().map(|report| report.json(false, JobArguments::default())));
     Ok(Json(json!({"reports": reports, "warnings": warnings})))
 }
 

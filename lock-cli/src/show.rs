@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::hold_status::{Status, is_standby};
 use crate::holders::{Held, TITLES, explain_tie, say_free};
+use crate::job_arguments::JobArguments;
 use crate::output::{Table, date, duration, print_line, printable, timestamp};
 use crate::queue::{
     self, FirstJob, MAX_SEARCHED, Unfinished, dead_letter_json, print_dead_letters, print_jobs, print_scheduled,
@@ -66,16 +67,22 @@ impl FoundJobs {
 /// The parts of a report that could not be read, and their errors.
 type Failures = Vec<(&'static str, LockError)>;
 
-pub(crate) async fn run(server: &Server, key: &str, with_value: bool, as_json: bool) -> Result<Exit, CliError> {
+pub(crate) async fn run(
+    server: &Server,
+    key: &str,
+    with_value: bool,
+    arguments: JobArguments,
+    as_json: bool,
+) -> Result<Exit, CliError> {
     let (reports, warnings) = find(server, key).await?;
     for (index, report) in reports.iter().enumerate() {
         if as_json {
-            print_line(report.json(with_value))?;
+            print_line(report.json(with_value, arguments))?;
         } else {
             if index > 0 {
                 print_line("")?;
             }
-            report.print(with_value)?;
+            report.print(with_value, arguments)?;
         }
     }
     for warning in warnings {
@@ -188,25 +195,32 @@ impl Report {
 
     /// Returns the report as one JSON object. If the lock is held, the object includes all fields
     /// that the `list` command prints.
-    pub(crate) fn json(&self, with_value: bool) -> String {
+    pub(crate) fn json(&self, with_value: bool, arguments: JobArguments) -> String {
         let Candidate { namespace, key, .. } = &self.candidate;
         let not_held = || json!({"namespace": namespace, "key": key.as_str(), "status": "not_held"});
         let mut fields = self.held.as_ref().map_or_else(not_held, Held::json);
         fields["schedule"] = self.schedule.as_ref().map(Scheduled::json).into();
         fields["last_success"] = fields["schedule"]["last_success"].clone();
-        fields["jobs"] = self.jobs.iter().map(Unfinished::json).collect();
+        let jobs = self.jobs.iter();
+        fields["jobs"] = jobs
+            .map(|unfinished| arguments.add_to(unfinished.json(), &unfinished.job))
+            .collect();
         fields["job_count"] = self.job_count.into();
         let scheduled_jobs = self.scheduled_jobs.listed.iter();
-        fields["scheduled_jobs"] = scheduled_jobs.map(|job| scheduled_json(namespace, job)).collect();
+        fields["scheduled_jobs"] = scheduled_jobs
+            .map(|job| arguments.add_to(scheduled_json(namespace, job), job))
+            .collect();
         fields["scheduled_job_count"] = self.scheduled_jobs.count.into();
         fields["dead_letter_count"] = self.dead_letters.count.into();
         let dead_letters = self.dead_letters.listed.iter();
-        fields["dead_letters"] = dead_letters.map(|job| dead_letter_json(namespace, job)).collect();
+        fields["dead_letters"] = dead_letters
+            .map(|job| arguments.add_to(dead_letter_json(namespace, job), job))
+            .collect();
         let result = self.result.as_ref().map(|result| result_json(result, with_value));
         with_raw_field(&fields, "result", result.as_deref().unwrap_or("null"))
     }
 
-    fn print(&self, with_value: bool) -> io::Result<()> {
+    fn print(&self, with_value: bool, arguments: JobArguments) -> io::Result<()> {
         let namespace = &self.candidate.namespace;
         let key = self.candidate.key.as_str();
         match &self.held {
@@ -222,7 +236,13 @@ impl Report {
         let title = "Unfinished jobs, in the order in which they run";
         print_jobs(title, &self.jobs, self.job_count)?;
         print_scheduled(self.scheduled_jobs.listed.iter(), self.scheduled_jobs.count)?;
-        print_dead_letters(self.dead_letters.listed.iter(), self.dead_letters.count)
+        print_dead_letters(self.dead_letters.listed.iter(), self.dead_letters.count)?;
+        let unfinished = self.jobs.iter().map(|unfinished| &unfinished.job);
+        arguments.print(
+            unfinished
+                .chain(&self.scheduled_jobs.listed)
+                .chain(&self.dead_letters.listed),
+        )
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::{Outcome, Ticket};
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::TestDatabase;
 use lock_tests::{
     Fixture, RedisServer, TIMEOUT, Topology, each_topology, eventually, eventually_blocking, spawn, within,
 };
@@ -26,10 +27,7 @@ pub(crate) async fn remind(#[state] locks: &LockManager, id: u32) -> Result<Outc
 }
 
 pub(crate) async fn enqueue(locks: &LockManager, id: u32) -> Ticket {
-    let Ok(Outcome::Queued(ticket)) = remind(locks, id).await else {
-        panic!("the lock is taken, or an earlier job is unfinished");
-    };
-    ticket
+    locks.queue().enqueue(remind(locks, id)).await.unwrap()
 }
 
 /// Enqueues a job that fails once, and then blocks later jobs for its key for an hour.
@@ -365,4 +363,23 @@ async fn show_finds_old_dead_letter_or_reports_search_limit() {
     add_copies(9_000);
     let output = run(url, &["show", "mail:7"]);
     assert!(output.errors.contains("only the latest 10000"), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn arguments_of_jobs_are_shown_only_on_request() {
+    let (server, database) = (RedisServer::start(), TestDatabase::new());
+    for url in [server.url(), database.url()] {
+        let locks = LockManager::connect(&url).await.unwrap();
+        dead_letter(&locks, 7).await;
+        enqueue(&locks, 7).await;
+        scheduled_job(&locks, 7).await;
+        for command in ["queue", "queue --json", "show mail:7", "show mail:7 --json"] {
+            for (flag, count) in [(None, 0), (Some("--arguments"), 3)] {
+                let shown = run(&url, &Vec::from_iter(command.split(' ').chain(flag)));
+                let unescaped = shown.output.replace('\\', "");
+                assert_eq!(unescaped.matches(r#"{"id":7}"#).count(), count, "{command}: {shown:?}");
+            }
+        }
+        assert_eq!(run(&url, &["queue", "--arguments", "retry", "--all"]).code, 2);
+    }
 }
