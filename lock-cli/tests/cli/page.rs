@@ -163,6 +163,7 @@ async fn page_shows_ticket_of_each_job_and_why_it_waits() {
     let page = &browser.client;
     page.goto(&served.url).await.unwrap();
     until_in(page, "queues", "1 scheduled").await;
+    until_in(page, "problems", "1 dead letter in").await;
     let input = page.find(Locator::Id("key")).await.unwrap();
     input.send_keys("mail:7\n").await.unwrap();
     for (list, ticket, what) in [
