@@ -3,6 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests may panic"))]
 
+mod backlog;
 mod confirm;
 mod encoded_key;
 mod hold_status;
@@ -158,10 +159,17 @@ enum QueueChange {
         #[arg(long, conflicts_with = "ticket")]
         all: bool,
     },
-    /// Delete a job or a dead letter, unless the job is running
+    /// Delete a job or a dead letter, or all waiting jobs. A running job is left alone
+    #[command(group = clap::ArgGroup::new("jobs").args(["ticket", "all"]).required(true))]
     Cancel {
         /// The ticket of the job
-        ticket: Ticket,
+        ticket: Option<Ticket>,
+        /// Delete all jobs of one namespace, except for running jobs and dead letters
+        #[arg(long)]
+        all: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// Delete the dead letters
     Purge {

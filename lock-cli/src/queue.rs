@@ -11,6 +11,7 @@ use lock_runtime::jobs::{Cancellation, Job, JobState, Queue, QueueCounts, Ticket
 use lock_runtime::{Holder, LockError, admin};
 use serde_json::{Value, json};
 
+use crate::backlog::Backlog;
 use crate::holders::owner_and_others;
 use crate::job_arguments::JobArguments;
 use crate::output::{Table, age, date, duration, print_line, printable, report, time_until, timestamp};
@@ -191,49 +192,86 @@ fn print_section<const N: usize>(
 }
 
 pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) -> Result<Exit, CliError> {
-    let mut count = 0;
-    let done = match change {
-        QueueChange::Retry { .. } => "retried",
-        QueueChange::Cancel { .. } | QueueChange::Purge { .. } => "deleted",
-    };
-    let namespaces = server.namespaces().await?;
-    let mut confirmed = None;
-    if let QueueChange::Purge { older_than, yes: false } = change {
-        confirmed = confirm_purge(server, &namespaces, older_than).await?;
-        if confirmed.is_none() {
-            return Ok(Exit::NothingDone);
+    let mut queues = BTreeMap::new();
+    for name in server.namespaces().await? {
+        let queue = server.in_namespace(&name)?.queue();
+        queues.insert(name, queue);
+    }
+    match change {
+        QueueChange::Retry { ticket, .. } => {
+            let retry = async |_: &str, queue: &Queue| match ticket {
+                Some(ticket) => queue.retry(ticket).await.map(u64::from),
+                None => queue.retry_all().await,
+            };
+            change_each(&queues, "retried", as_json, retry).await
+        }
+        QueueChange::Cancel {
+            ticket: Some(ticket), ..
+        } => {
+            change_each(&queues, "deleted", as_json, async |_, queue| {
+                cancel(queue, ticket).await
+            })
+            .await
+        }
+        QueueChange::Cancel { ticket: None, yes, .. } => {
+            let backlog = Backlog::find(&queues).await?;
+            if let Some(backlog) = &backlog
+                && !yes
+                && !backlog.confirm(server)?
+            {
+                return Ok(Exit::NothingDone);
+            }
+            let cancel = async |name: &str, queue: &Queue| match &backlog {
+                Some(backlog) if backlog.namespace == name => backlog.cancel(queue).await,
+                _ => Ok(0),
+            };
+            change_each(&queues, "deleted", as_json, cancel).await
+        }
+        QueueChange::Purge { older_than, yes: true } => {
+            change_each(&queues, "deleted", as_json, async |_, queue| {
+                queue.purge(older_than).await
+            })
+            .await
+        }
+        QueueChange::Purge { older_than, yes: false } => {
+            let Some(times) = confirm_purge(server, &queues, older_than).await? else {
+                return Ok(Exit::NothingDone);
+            };
+            let purge = async |name: &str, queue: &Queue| admin::purge_at(queue, times[name], older_than).await;
+            change_each(&queues, "deleted", as_json, purge).await
         }
     }
-    for name in namespaces {
-        let queue = server.in_namespace(&name)?.queue();
-        let changed = match &change {
-            QueueChange::Retry { ticket, .. } => match ticket {
-                Some(ticket) => u64::from(queue.retry(*ticket).await?),
-                None => queue.retry_all().await?,
-            },
-            // Check that the job exists first: `cancel` also reports success for a job that was
-            // cancelled a few minutes ago.
-            QueueChange::Cancel { ticket } if queue.get(*ticket).await?.is_none() => 0,
-            QueueChange::Cancel { ticket } => match queue.cancel(*ticket).await? {
-                Cancellation::Cancelled => 1,
-                Cancellation::Running => {
-                    eprintln!("cannot cancel a running job; try again when its current attempt has ended");
-                    return Ok(Exit::NothingDone);
-                }
-                _ => 0,
-            },
-            QueueChange::Purge { older_than, .. } => match confirmed.as_ref().and_then(|times| times.get(&name)) {
-                Some(now) => admin::purge_at(&queue, *now, *older_than).await?,
-                None => queue.purge(*older_than).await?,
-            },
-        };
+}
+
+/// Applies `change` to the queue of each namespace, and reports how many jobs it has changed.
+async fn change_each(
+    queues: &BTreeMap<String, Queue>,
+    done: &str,
+    as_json: bool,
+    change: impl AsyncFn(&str, &Queue) -> Result<u64, LockError>,
+) -> Result<Exit, CliError> {
+    let mut count = 0;
+    for (name, queue) in queues {
+        let changed = change(name, queue).await?;
         if changed > 0 {
-            admin::announce(&queue, &format!("{changed} {done}")).await?;
+            admin::announce(queue, &format!("{changed} {done}")).await?;
         }
         count += changed;
     }
     report(as_json, &json!({ "jobs": count }), &format!("{count} {done}"))?;
     Ok(if count == 0 { Exit::NothingDone } else { Exit::Success })
+}
+
+async fn cancel(queue: &Queue, ticket: Ticket) -> Result<u64, LockError> {
+    // `cancel` also reports success for a job that was cancelled a few minutes ago.
+    if queue.get(ticket).await?.is_none() {
+        return Ok(0);
+    }
+    let result = queue.cancel(ticket).await?;
+    if result == Cancellation::Running {
+        eprintln!("cannot cancel a running job; try again when its current attempt has ended");
+    }
+    Ok(u64::from(result == Cancellation::Cancelled))
 }
 
 /// Asks whether to delete the dead letters. Returns `None` if the operator declines.
@@ -242,13 +280,13 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
 /// The purge uses that time as "now", so it does not delete jobs that die while the prompt is open.
 async fn confirm_purge(
     server: &Server,
-    namespaces: &BTreeSet<String>,
+    queues: &BTreeMap<String, Queue>,
     older_than: Duration,
 ) -> Result<Option<BTreeMap<String, u64>>, CliError> {
     confirm::require_terminal("delete the dead letters")?;
     let (mut times, mut dead) = (BTreeMap::new(), Vec::new());
-    for name in namespaces {
-        let (counts, now) = admin::counts_and_time(&server.in_namespace(name)?.queue()).await?;
+    for (name, queue) in queues {
+        let (counts, now) = admin::counts_and_time(queue).await?;
         times.insert(name.clone(), now);
         if counts.dead > 0 {
             dead.push(format!("{} in the namespace {name:?}", counts.dead));

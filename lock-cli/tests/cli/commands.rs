@@ -8,9 +8,10 @@ use lock_runtime::{LockManager, LostReason};
 use lock_test_postgres::TestDatabase;
 use lock_tests::process::{Owned, command};
 use lock_tests::traces::Traces;
-use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, each_topology, eventually_blocking, spawn, within};
+use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, each_topology, eventually, eventually_blocking, spawn, within};
 use serde_json::Value;
 
+use crate::show::{enqueue, fail_once, remind, scheduled_job};
 use crate::support::{dead_letter, program, run, web_1};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -488,6 +489,74 @@ async fn purge_keeps_dead_letter_created_during_prompt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cancel_all_deletes_only_waiting_jobs_that_the_operator_has_seen() {
+    let (server, database) = (RedisServer::start(), TestDatabase::new());
+    for url in [server.url(), database.url()] {
+        let locks = LockManager::connect(&url).await.unwrap();
+        let dead = dead_letter(&locks, 1).await;
+        fail_once(&locks, locks.queue().enqueue(remind(&locks, 2)).await.unwrap()).await;
+        scheduled_job(&locks, 3).await;
+        // More than one batch, and half of them behind the failing job.
+        for id in 0..120 {
+            enqueue(&locks, 2 + id % 2).await;
+        }
+        assert!(run(&url, &["queue", "cancel", "--all"]).errors.contains("pass `--yes`"));
+        assert_eq!(Prompt::start(&url, "queue cancel --all").answer("n"), 1);
+
+        let prompt = Prompt::start(&url, "queue cancel --all");
+        let question = &prompt.question;
+        assert!(question.contains("(122 in the namespace"), "{question}");
+        let other = LockManager::builder()
+            .url(&url)
+            .namespace("other:")
+            .connect()
+            .await
+            .unwrap();
+        enqueue(&other, 1).await;
+        let new = enqueue(&locks, 2).await;
+        assert_eq!(prompt.answer("y"), 0);
+        let counts = locks.queue().counts().await.unwrap();
+        assert_eq!((counts.due, counts.retrying, counts.scheduled), (1, 0, 0));
+
+        let all = ["queue", "cancel", "--all", "--yes", "--namespace", "other:"];
+        assert!(run(&url, &all[..4]).errors.contains("several namespaces"));
+        assert_eq!(run(&url, &all).output, "1 deleted\n");
+        assert_eq!(run(&url, &all).code, 1);
+        for kept in [dead, new] {
+            assert!(locks.queue().get(kept).await.unwrap().is_some());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancel_all_keeps_running_job_and_says_so() {
+    #[lock_runtime::distributed_lock(key = "export", on_conflict = "queue")]
+    async fn export() -> Result<(), lock_runtime::LockError> {
+        std::future::pending().await
+    }
+    let server = RedisServer::start();
+    let locks = web_1(&server).await;
+    let worker = spawn(
+        locks
+            .worker()
+            .state(locks.clone())
+            .run_until(std::future::pending::<()>()),
+    );
+    let queue = locks.queue();
+    let running = queue.enqueue(export()).await.unwrap();
+    queue.enqueue(export()).await.unwrap();
+    eventually("a job runs", TIMEOUT, async || {
+        queue.counts().await.unwrap().running == 1
+    })
+    .await;
+    let cancelled = run(&server.url(), &["queue", "cancel", "--all", "--yes"]);
+    assert_eq!(cancelled.output, "1 deleted\n");
+    assert!(cancelled.errors.contains("they are kept"), "{cancelled:?}");
+    assert!(queue.get(running).await.unwrap().is_some());
+    worker.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn worker_logs_which_operator_retried_a_job() {
     let traces = Traces::of_process();
     let server = RedisServer::start();
@@ -507,7 +576,13 @@ async fn worker_logs_which_operator_retried_a_job() {
 
 #[test]
 fn exit_code_distinguishes_bad_arguments_from_unreachable_server() {
-    let wrong = ["list --older-than soon", "queue retry", "queue cancel 7", "lists"];
+    let wrong = [
+        "list --older-than soon",
+        "queue retry",
+        "queue cancel --yes",
+        "queue cancel 7",
+        "lists",
+    ];
     for arguments in wrong {
         let arguments: Vec<_> = arguments.split(' ').collect();
         assert_eq!(run("redis://127.0.0.1:1", &arguments).code, 2, "{arguments:?}");

@@ -1,0 +1,105 @@
+//! `queue cancel --all`: deletes the waiting jobs of one namespace.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::future::try_join_all;
+use lock_runtime::jobs::JobState::{Due, Retrying, Running, Scheduled, Unsupported};
+use lock_runtime::jobs::{Cancellation, JobState, Queue, Ticket};
+use lock_runtime::{LockError, admin};
+
+use crate::server::Server;
+use crate::{CliError, confirm};
+
+/// The states of waiting jobs. A key's failing job comes before its later jobs, which count as due.
+const WAITING: [JobState; 4] = [Retrying, Unsupported, Due, Scheduled];
+const CONCURRENT_REQUESTS: usize = 100;
+
+/// The jobs of one namespace that are neither running nor dead. They are listed before the prompt,
+/// so that later jobs are kept.
+pub(crate) struct Backlog {
+    pub(crate) namespace: String,
+    tickets: Vec<Ticket>,
+}
+
+impl Backlog {
+    /// Fails if several namespaces have waiting jobs.
+    pub(crate) async fn find(queues: &BTreeMap<String, Queue>) -> Result<Option<Self>, CliError> {
+        let mut found = Vec::new();
+        for (namespace, queue) in queues {
+            if !queue.list(Running, 0, 1).await?.is_empty() {
+                eprintln!("some jobs in {namespace:?} have started; they are kept, even if their worker has died");
+            }
+            let (namespace, tickets) = (namespace.clone(), waiting_jobs(queue).await?);
+            if !tickets.is_empty() {
+                found.push(Self { namespace, tickets });
+            }
+        }
+        if found.len() > 1 {
+            let names: Vec<_> = found.iter().map(|backlog| format!("{:?}", backlog.namespace)).collect();
+            return Err(CliError::Usage(format!(
+                "several namespaces have waiting jobs; pass `--namespace` with one of {}",
+                names.join(", ")
+            )));
+        }
+        Ok(found.pop())
+    }
+
+    pub(crate) fn confirm(&self, server: &Server) -> Result<bool, CliError> {
+        confirm::require_terminal("delete the jobs")?;
+        Ok(confirm::ask(&format!(
+            "{} has waiting or scheduled jobs ({} in the namespace {:?}). Permanently delete all of them?",
+            server.url,
+            self.tickets.len(),
+            self.namespace
+        ))?)
+    }
+
+    /// Returns the number of cancelled jobs.
+    pub(crate) async fn cancel(&self, queue: &Queue) -> Result<u64, LockError> {
+        let mut count = 0;
+        // The last job goes first. Otherwise each deletion would let a worker start the next job.
+        for tickets in self.tickets.rchunks(CONCURRENT_REQUESTS) {
+            let cancelled = cancel_waiting(queue, tickets).await;
+            count +=
+                cancelled.inspect_err(|_| eprintln!("at least {count} deleted; run the command again for the rest"))?;
+        }
+        if let started @ 1.. = self.tickets.len() - count {
+            eprintln!("{started} not deleted, because they have started or ended in the meantime");
+        }
+        Ok(count as u64)
+    }
+}
+
+async fn waiting_jobs(queue: &Queue) -> Result<Vec<Ticket>, LockError> {
+    let start = UNIX_EPOCH + Duration::from_millis(admin::counts_and_time(queue).await?.1);
+    let (mut tickets, mut seen) = (Vec::new(), HashSet::new());
+    // Pages shift while workers run, so one pass can miss some jobs.
+    loop {
+        let known = tickets.len();
+        for state in WAITING {
+            let mut offset = 0;
+            while let page = queue.list(state, offset, u32::MAX).await?
+                && !page.is_empty()
+            {
+                offset += page.len() as u64;
+                let old = page.iter().filter(|job| job.enqueued_at() <= start);
+                tickets.extend(old.map(|job| job.ticket()).filter(|ticket| seen.insert(*ticket)));
+            }
+        }
+        if tickets.len() == known {
+            return Ok(tickets);
+        }
+    }
+}
+
+async fn cancel_waiting(queue: &Queue, tickets: &[Ticket]) -> Result<usize, LockError> {
+    // `cancel` would also delete a job that has become a dead letter during the prompt.
+    let jobs = try_join_all(tickets.iter().rev().map(|ticket| queue.get(*ticket))).await?;
+    let waiting = jobs.iter().flatten().filter(|job| WAITING.contains(&job.state()));
+    let results = try_join_all(waiting.map(|job| queue.cancel(job.ticket()))).await?;
+    Ok(results
+        .iter()
+        .filter(|result| **result == Cancellation::Cancelled)
+        .count())
+}
