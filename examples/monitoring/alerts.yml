@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. They need the `metrics` feature of `lock-runtime` and an exporter set up as in `examples/orders/src/metrics.rs`.
+# Alert rules for Prometheus. They need the feature `metrics-0_25` or `metrics-0_24` of `lock-runtime` and an exporter set up as in `examples/orders/src/metrics.rs`.
 #
 # A series is created by its first event, and `increase` only counts the events after that. Some rules therefore
 # also look for a series that did not exist before (`unless … offset`).

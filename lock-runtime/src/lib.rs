@@ -30,7 +30,7 @@
 //! | `axum`, `actix-web`, `tonic` | no | [`LockError`] as a response of axum 0.8, actix-web 4 or tonic 0.14 |
 //! | `tower` | no | `ShieldLayer`; `axum` and `tonic` include it |
 //! | `cron` | no | `LockRequest::cron` |
-//! | `metrics` | no | metrics, through version 0.24 of that crate: [`guide::production`] |
+//! | `metrics-0_25`, `metrics-0_24` | no | metrics, through that version of the crate `metrics`: [`guide::production`] |
 //! | `tls-ring`, `tls-aws-lc-rs` | no | TLS, with that crypto provider |
 //! | `tls` | no | TLS, with your application's crypto provider |
 //! | `conformance` | no | a test suite for your own store: [`guide::stores`] |

@@ -1,4 +1,4 @@
-//! The metrics, as the Prometheus exporter shows them. Each test uses its own lock names.
+//! The metrics, as both Prometheus exporters show them. Each test uses its own lock names.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails, and says why")]
 
@@ -12,7 +12,13 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 const TTL: Duration = Duration::from_secs(30);
 
+static RECORDER_0_24: LazyLock<metrics_exporter_prometheus_0_18::PrometheusHandle> = LazyLock::new(|| {
+    let builder = metrics_exporter_prometheus_0_18::PrometheusBuilder::new().with_recommended_naming(true);
+    builder.install_recorder().unwrap()
+});
+
 static RECORDER: LazyLock<PrometheusHandle> = LazyLock::new(|| {
+    LazyLock::force(&RECORDER_0_24);
     let builder = PrometheusBuilder::new().with_recommended_naming(true);
     builder.install_recorder().unwrap()
 });
@@ -25,15 +31,21 @@ fn locks() -> LockManager {
 
 /// Returns the value of a metric, or 0. `labels` is in Prometheus syntax, as in `lock="a",outcome="lost"`.
 fn value(name: &str, labels: &str) -> f64 {
+    value_in(&RECORDER.render(), name, labels)
+}
+
+fn value_in(scrape: &str, name: &str, labels: &str) -> f64 {
     let series = format!("distributed_lock_{name}{{{labels}}} ");
-    let rendered = RECORDER.render();
-    let value = rendered.lines().find_map(|line| line.strip_prefix(&series));
+    let value = scrape.lines().find_map(|line| line.strip_prefix(&series));
     value.map_or(0.0, |value| value.parse().unwrap())
 }
 
 async fn until(name: &str, labels: &str, expected: f64) {
     eventually(&format!("{name}{{{labels}}} is {expected}"), TIMEOUT, async || {
-        (value(name, labels) - expected).abs() < f64::EPSILON
+        let scrapes = [RECORDER.render(), RECORDER_0_24.render()];
+        scrapes
+            .iter()
+            .all(|scrape| (value_in(scrape, name, labels) - expected).abs() < f64::EPSILON)
     })
     .await;
 }

@@ -340,7 +340,8 @@ fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "serde")?;
     clippy_with(shell, "axum,actix-web,tonic")?;
     clippy_with(shell, "sqlx-0_8")?;
-    clippy_with(shell, "cron,metrics,queue,sqlx,sqlx-0_8,tonic")?;
+    clippy_with(shell, "cron,metrics-0_25,queue,sqlx,sqlx-0_8,tonic")?;
+    clippy_with(shell, "metrics-0_24")?;
     shell.run(
         &mut shell.cargo("clippy --package lock-cli --features mysql --bins --test=mysql -- -D warnings".split(' ')),
     )?;

@@ -35,7 +35,7 @@ pub(crate) fn oldest(shell: &Shell) -> Result<()> {
 /// # Errors
 /// As for [`oldest`].
 pub(crate) fn oldest_frameworks(shell: &Shell) -> Result<()> {
-    let features = "lock-runtime/sqlx,lock-runtime/sqlx-0_8,lock-runtime/axum,lock-runtime/actix-web,lock-runtime/tonic,lock-runtime/metrics";
+    let features = "lock-runtime/sqlx,lock-runtime/sqlx-0_8,lock-runtime/axum,lock-runtime/actix-web,lock-runtime/tonic,lock-runtime/metrics-0_24,lock-runtime/metrics-0_25";
     check(shell, "oldest", features, minimal)
 }
 

@@ -417,7 +417,7 @@ impl fmt::Debug for LockManager {
 
 impl ManagerInner {
     pub(crate) fn new(context: ManagerContext, clock_source: ClockSource) -> Self {
-        #[cfg(feature = "metrics")]
+        #[cfg(feature = "__metrics")]
         crate::telemetry::metrics::describe();
         Self {
             context: Arc::new(context),

@@ -36,7 +36,7 @@ const DEFAULT_JOB_LEASE: Duration = Duration::from_secs(30);
 /// lease before the lease expires.
 const MIN_JOB_LEASE: Duration = Duration::from_millis(500);
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
-#[cfg(feature = "metrics")]
+#[cfg(feature = "__metrics")]
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the jobs of a manager. [`LockManager::worker`] creates one.
@@ -337,7 +337,7 @@ impl Worker {
 }
 
 /// Reports the queue metrics while the worker runs. Never returns.
-#[cfg(feature = "metrics")]
+#[cfg(feature = "__metrics")]
 async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>, client: &JobClient) {
     struct Counted;
     impl Drop for Counted {
@@ -372,7 +372,7 @@ async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>,
     }
 }
 
-#[cfg(not(feature = "metrics"))]
+#[cfg(not(feature = "__metrics"))]
 fn report_counts(_: &WorkerContext, _: Option<Duration>, _: &JobClient) -> std::future::Pending<()> {
     std::future::pending()
 }

@@ -1,5 +1,5 @@
-//! Metrics for locks and jobs. Without the feature `metrics`, all types here are empty, and nothing
-//! is measured.
+//! Metrics for locks and jobs. Without a feature for `metrics`, all types here are empty, and
+//! nothing is measured.
 //!
 //! Metrics go through the [`metrics`](https://docs.rs/metrics) facade, which most exporters
 //! support. An exporter sees them only if it uses the same version of that crate. OpenTelemetry's
@@ -8,6 +8,9 @@
 //!
 //! The label `lock` holds a name that is known at compile time, such as a key template, and never
 //! the lock key itself. So the number of time series does not grow with the number of lock keys.
+
+#[cfg(feature = "__metrics")]
+mod facade;
 
 use std::time::Duration;
 
@@ -37,7 +40,7 @@ impl HoldEnd {
 
 /// Counts a periodic job for as long as its latest tick has not succeeded.
 pub(crate) struct OverdueGauge {
-    #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "nothing is measured"))]
+    #[cfg_attr(not(feature = "__metrics"), expect(dead_code, reason = "nothing is measured"))]
     lock: &'static str,
     is_overdue: bool,
 }
@@ -49,8 +52,9 @@ impl OverdueGauge {
     }
 
     pub(crate) fn set(&mut self, is_overdue: bool) {
-        #[cfg(feature = "metrics")]
-        ::metrics::gauge!(recorded::SCHEDULE_OVERDUE, "lock" => self.lock)
+        #[cfg(feature = "__metrics")]
+        facade::Key::new(recorded::SCHEDULE_OVERDUE, &[("lock", self.lock)])
+            .gauge()
             .increment(f64::from(is_overdue) - f64::from(self.is_overdue));
         self.is_overdue = is_overdue;
     }
@@ -62,12 +66,8 @@ impl Drop for OverdueGauge {
     }
 }
 
-#[cfg(not(feature = "metrics"))]
-#[allow(
-    clippy::unused_self,
-    clippy::needless_pass_by_value,
-    reason = "as with the feature `metrics`"
-)]
+#[cfg(not(feature = "__metrics"))]
+#[allow(clippy::unused_self, clippy::needless_pass_by_value, reason = "as with metrics")]
 mod nothing {
     use super::*;
 
@@ -108,16 +108,12 @@ mod nothing {
     }
 }
 
-#[cfg(feature = "metrics")]
+#[cfg(feature = "__metrics")]
 mod recorded {
     use std::collections::HashMap;
     use std::sync::{PoisonError, RwLock};
 
-    use ::metrics::{
-        Gauge, Histogram, Key, Label, Level, Metadata, Unit, describe_gauge, describe_histogram, histogram,
-        with_recorder,
-    };
-
+    use super::facade::{Gauge, Key, describe_gauge, describe_histogram};
     use super::*;
 
     const ACQUIRE_DURATION: &str = "distributed_lock.acquire.duration";
@@ -137,28 +133,22 @@ mod recorded {
     /// Registers the units and descriptions. Every new manager calls this, in case a recorder was
     /// installed since the last call.
     pub(crate) fn describe() {
-        describe_histogram!(
+        describe_histogram(
             ACQUIRE_DURATION,
-            Unit::Seconds,
-            "The time until a call acquired its lock or was refused."
+            "The time until a call acquired its lock or was refused.",
         );
-        describe_gauge!(ACQUIRE_PENDING, "Calls that are currently acquiring a lock.");
-        describe_histogram!(HOLD_DURATION, Unit::Seconds, "The time for which a lock was held.");
-        describe_gauge!(HOLD_ACTIVE, "Locks that are currently held.");
-        describe_histogram!(
+        describe_gauge(ACQUIRE_PENDING, "Calls that are currently acquiring a lock.");
+        describe_histogram(HOLD_DURATION, "The time for which a lock was held.");
+        describe_gauge(HOLD_ACTIVE, "Locks that are currently held.");
+        describe_histogram(
             RENEWAL_MARGIN,
-            Unit::Seconds,
-            "The time left before a lease would have expired when its renewal was confirmed."
+            "The time left before a lease would have expired when its renewal was confirmed.",
         );
-        describe_gauge!(SCHEDULE_OVERDUE, "Periodic jobs whose latest tick has not succeeded.");
+        describe_gauge(SCHEDULE_OVERDUE, "Periodic jobs whose latest tick has not succeeded.");
         #[cfg(feature = "queue")]
         {
-            describe_gauge!(QUEUE_JOBS, "Jobs in the queue.");
-            describe_gauge!(
-                QUEUE_OLDEST_DUE_AGE,
-                Unit::Seconds,
-                "The time since the oldest due job became due."
-            );
+            describe_gauge(QUEUE_JOBS, "Jobs in the queue.");
+            facade::describe_time_gauge(QUEUE_OLDEST_DUE_AGE, "The time since the oldest due job became due.");
         }
     }
 
@@ -172,9 +162,10 @@ mod recorded {
         for (index, state) in QUEUE_STATES.into_iter().enumerate() {
             #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 jobs")]
             let jobs = counts.map_or(f64::NAN, |(jobs, _)| jobs[index] as f64);
-            ::metrics::gauge!(QUEUE_JOBS, "state" => state).set(jobs);
+            Key::new(QUEUE_JOBS, &[("state", state)]).gauge().set(jobs);
         }
-        ::metrics::gauge!(QUEUE_OLDEST_DUE_AGE)
+        Key::new(QUEUE_OLDEST_DUE_AGE, &[])
+            .gauge()
             .set(counts.map_or(f64::NAN, |(_, oldest_due)| oldest_due.as_secs_f64()));
     }
 
@@ -203,31 +194,15 @@ mod recorded {
             drop(known);
             let mut known = ALL.write().unwrap_or_else(PoisonError::into_inner);
             known.get_or_insert_default().entry(lock).or_insert_with(|| {
-                let name = Label::from_static_parts("lock", lock);
-                let key = |metric, outcome: Option<&'static str>| {
-                    let outcome = outcome.map(|outcome| Label::from_static_parts("outcome", outcome));
-                    let labels: Vec<_> = [Some(name.clone()), outcome].into_iter().flatten().collect();
-                    Key::from_static_parts(metric, labels.leak())
-                };
                 Box::leak(Box::new(Self {
                     lock,
-                    pending: key(ACQUIRE_PENDING, None),
-                    acquired: key(ACQUIRE_DURATION, Some("acquired")),
-                    active: key(HOLD_ACTIVE, None),
-                    completed: key(HOLD_DURATION, Some("completed")),
+                    pending: Key::leaked(ACQUIRE_PENDING, &[("lock", lock)]),
+                    acquired: Key::leaked(ACQUIRE_DURATION, &[("lock", lock), ("outcome", "acquired")]),
+                    active: Key::leaked(HOLD_ACTIVE, &[("lock", lock)]),
+                    completed: Key::leaked(HOLD_DURATION, &[("lock", lock), ("outcome", "completed")]),
                 }))
             })
         }
-    }
-
-    const METADATA: Metadata<'static> = Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
-
-    fn gauge_of(key: &Key) -> Gauge {
-        with_recorder(|recorder| recorder.register_gauge(key, &METADATA))
-    }
-
-    fn histogram_of(key: &Key) -> Histogram {
-        with_recorder(|recorder| recorder.register_histogram(key, &METADATA))
     }
 
     /// Measures the locks of one call site.
@@ -241,11 +216,11 @@ mod recorded {
 
         /// Creates the series of held locks, so that an alert can tell that nobody holds this one.
         pub(crate) fn register_active(self) {
-            gauge_of(&self.0.active).increment(0.0);
+            self.0.active.gauge().increment(0.0);
         }
 
         pub(crate) fn granted(self) -> HoldMetrics {
-            let (series, active) = (self.0, gauge_of(&self.0.active));
+            let (series, active) = (self.0, self.0.active.gauge());
             active.increment(1.0);
             HoldMetrics { series, active }
         }
@@ -253,7 +228,7 @@ mod recorded {
         /// Records a call that ended without the lock, because it found a cached result.
         #[cfg(feature = "once")]
         pub(crate) fn not_acquired(self, outcome: &'static str, took: Duration) {
-            histogram!(ACQUIRE_DURATION, "lock" => self.0.lock, "outcome" => outcome).record(took);
+            Key::new(ACQUIRE_DURATION, &[("lock", self.0.lock), ("outcome", outcome)]).record(took);
         }
     }
 
@@ -267,7 +242,7 @@ mod recorded {
         /// Records a confirmed renewal. `margin` is the time that was left before the lease would
         /// have expired.
         pub(crate) fn renewed(&self, margin: Duration) {
-            histogram!(RENEWAL_MARGIN, "lock" => self.series.lock).record(margin);
+            Key::new(RENEWAL_MARGIN, &[("lock", self.series.lock)]).record(margin);
         }
 
         pub(crate) fn released(&self, held: impl FnOnce() -> Duration, end: HoldEnd, lost: Option<LostReason>) {
@@ -282,11 +257,14 @@ mod recorded {
                         LostReason::MaxHold => "max_hold",
                         LostReason::Shutdown => "shutdown",
                     };
-                    histogram!(HOLD_DURATION, "lock" => lock, "outcome" => "lost", "error.type" => reason)
+                    &Key::new(
+                        HOLD_DURATION,
+                        &[("lock", lock), ("outcome", "lost"), ("error.type", reason)],
+                    )
                 }
-                (None, HoldEnd::Completed) => histogram_of(&self.series.completed),
-                (None, HoldEnd::Cancelled) => histogram!(HOLD_DURATION, "lock" => lock, "outcome" => "cancelled"),
-                (None, HoldEnd::Panicked) => histogram!(HOLD_DURATION, "lock" => lock, "outcome" => "panicked"),
+                (None, HoldEnd::Completed) => &self.series.completed,
+                (None, HoldEnd::Cancelled) => &Key::new(HOLD_DURATION, &[("lock", lock), ("outcome", "cancelled")]),
+                (None, HoldEnd::Panicked) => &Key::new(HOLD_DURATION, &[("lock", lock), ("outcome", "panicked")]),
             };
             duration.record(held());
         }
@@ -305,7 +283,7 @@ mod recorded {
 
     impl AcquireMetrics {
         pub(crate) fn start(lock: LockMetrics, conflict_label: &'static str, now: fn() -> Duration) -> Self {
-            let pending = gauge_of(&lock.0.pending);
+            let pending = lock.0.pending.gauge();
             pending.increment(1.0);
             Self {
                 series: lock.0,
@@ -328,7 +306,7 @@ mod recorded {
         pub(crate) fn finish(mut self, granted: Result<Duration, &LockError>) {
             match granted {
                 Ok(at) => {
-                    histogram_of(&self.series.acquired).record(at.saturating_sub(self.started));
+                    self.series.acquired.record(at.saturating_sub(self.started));
                     self.discard();
                 }
                 Err(error) if error.is_conflict() => self.outcome = Some(self.conflict_label),
@@ -341,16 +319,16 @@ mod recorded {
         fn drop(&mut self) {
             self.pending.decrement(1.0);
             if let Some(outcome) = self.outcome {
-                let duration = histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome);
+                let duration = Key::new(ACQUIRE_DURATION, &[("lock", self.series.lock), ("outcome", outcome)]);
                 duration.record((self.now)().saturating_sub(self.started));
             }
         }
     }
 }
 
-#[cfg(not(feature = "metrics"))]
+#[cfg(not(feature = "__metrics"))]
 pub(crate) use nothing::{AcquireMetrics, HoldMetrics, LockMetrics};
-#[cfg(all(feature = "metrics", feature = "queue"))]
+#[cfg(all(feature = "__metrics", feature = "queue"))]
 pub(crate) use recorded::queue;
-#[cfg(feature = "metrics")]
+#[cfg(feature = "__metrics")]
 pub(crate) use recorded::{AcquireMetrics, HoldMetrics, LockMetrics, describe};
