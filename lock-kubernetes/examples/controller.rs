@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
 
     let client = kube::Client::try_default().await?;
-    let store = LeaseStore::new(client.clone(), client.default_namespace());
+    let store = LeaseStore::new(client.clone(), kube::Client::send, client.default_namespace());
     // With the empty namespace, the key is the name of the Lease.
     let locks = LockManager::builder().store(store).namespace("").connect().await?;
     let leadership = locks.lock("my-controller").ttl(Duration::from_secs(15)).campaign()?;

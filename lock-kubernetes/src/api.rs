@@ -4,24 +4,27 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use futures_util::{AsyncBufReadExt, Stream, StreamExt};
+use futures_util::{AsyncBufReadExt, Stream, StreamExt, TryStreamExt};
 use http::header::{CONTENT_TYPE, DATE};
 use http::{Method, Request, StatusCode};
-use kube::core::params::{ListParams, WatchParams};
 use lock_runtime::store::StoreError;
 use serde_json::{Value, json};
+use url::form_urlencoded;
 
 use crate::access::{Access, Verb};
+use crate::client::{Body, Client};
 use crate::lease::{Lease, MANAGED_BY, MANAGER, unix_seconds};
 use crate::name::{is_label, lease_name};
 use crate::pool::Pool;
 
-const PAGE_SIZE: u32 = 500;
+const PAGE_SIZE: &str = "500";
+/// The server ends a watch after this many seconds, just before a read of kube 3 times out.
+const WATCH_TIMEOUT: &str = "290";
 const MAX_NAMESPACE_LENGTH: usize = 63;
 
 #[derive(Clone)]
 pub(crate) struct Api {
-    client: kube::Client,
+    client: Client,
     pool: Pool,
     pub(crate) namespace: String,
     access: Arc<Mutex<Access>>,
@@ -52,7 +55,7 @@ struct Response {
 }
 
 impl Api {
-    pub(crate) fn new(client: kube::Client, namespace: String) -> Self {
+    pub(crate) fn new(client: Client, namespace: String) -> Self {
         Self {
             pool: Pool::new(client.clone()),
             client,
@@ -102,12 +105,10 @@ impl Api {
 
     /// Lists the Leases that this crate has created.
     pub(crate) async fn list_own(&self, page: Option<String>) -> Result<Dated<Page>, StoreError> {
-        let mut parameters = ListParams::default()
-            .labels(&format!("{MANAGED_BY}={MANAGER}"))
-            .limit(PAGE_SIZE);
-        parameters.continue_token = page;
-        let request = kube::core::Request::new(self.path()?).list(&parameters);
-        let response = self.send(Verb::List, request.map_err(StoreError::permanent)?).await?;
+        let labels = format!("{MANAGED_BY}={MANAGER}");
+        let mut parameters = vec![("labelSelector", labels.as_str()), ("limit", PAGE_SIZE)];
+        parameters.extend(page.as_deref().map(|page| ("continue", page)));
+        let response = self.send(Verb::List, self.query(&parameters)?).await?;
         response.dated(|body| {
             let items = body["items"].as_array().into_iter().flatten();
             let next = body["metadata"]["continue"].as_str().filter(|next| !next.is_empty());
@@ -120,23 +121,21 @@ impl Api {
 
     /// Watches one Lease. The stream begins with the state in the server's cache, which may be old.
     pub(crate) async fn watch(&self, name: &str) -> Result<impl Stream<Item = Result<Event, StoreError>>, StoreError> {
-        let parameters = WatchParams::default()
-            .fields(&format!("metadata.name={name}"))
-            .disable_bookmarks();
-        // Watch from version "0". The Lease's own `resourceVersion` may be too old, and a watch
-        // without a version may time out waiting for the server's cache.
-        let request = kube::core::Request::new(self.path()?).watch(&parameters, "0");
-        // Avoid `request_events`: in kube 4, it ignores the status code.
-        let body = self
-            .client
-            .request_stream(request.map_err(StoreError::permanent)?)
-            .await;
-        let body = body.map_err(|error| match error {
-            kube::Error::Api(status) => self.error(Verb::Watch, status.code, &json!(*status)),
-            error => self.unreachable(&error),
-        })?;
+        let request = self.query(&[
+            ("watch", "true"),
+            ("timeoutSeconds", WATCH_TIMEOUT),
+            ("fieldSelector", &format!("metadata.name={name}")),
+            // The Lease's own `resourceVersion` may be too old, and a watch without a version may
+            // time out waiting for the server's cache.
+            ("resourceVersion", "0"),
+        ])?;
+        let response = self.client.send(request).await;
+        let (head, body) = response.map_err(|error| self.unreachable(&error))?.into_parts();
+        if !head.status.is_success() {
+            return Err(self.error(Verb::Watch, head.status.as_u16(), &self.read_json(body).await?));
+        }
         self.access().record_allowed(Verb::Watch);
-        Ok(body.lines().map(|line| {
+        Ok(body.into_async_read().lines().map(|line| {
             let line = line.map_err(|error| self.unreachable(&error))?;
             let mut event: Value = serde_json::from_str(&line).map_err(StoreError::new)?;
             let object = event.get_mut("object").map(Value::take).unwrap_or_default();
@@ -173,16 +172,29 @@ impl Api {
             .map_err(StoreError::permanent)
     }
 
+    /// Builds a request for all Leases that match `parameters`.
+    fn query(&self, parameters: &[(&str, &str)]) -> Result<Request<Vec<u8>>, StoreError> {
+        let query = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(parameters)
+            .finish();
+        let request = Request::get(format!("{}?{query}", self.path()?));
+        request.body(Vec::new()).map_err(StoreError::permanent)
+    }
+
+    async fn read_json(&self, body: Body) -> Result<Value, StoreError> {
+        let bytes = body.try_concat().await.map_err(|error| self.unreachable(&error))?;
+        // A proxy's error page is not JSON. The status code then tells what has happened.
+        Ok(serde_json::from_slice(&bytes).unwrap_or_default())
+    }
+
     /// Sends `request`. Any error status becomes an `Err`, except a conflict or a missing Lease.
     async fn send(&self, verb: Verb, request: Request<Vec<u8>>) -> Result<Response, StoreError> {
-        let response = self.pool.send(request.map(Into::into)).await;
+        let response = self.pool.send(request).await;
         let (head, body) = response.map_err(|error| self.unreachable(&error))?.into_parts();
-        let body = body.collect_bytes().await.map_err(|error| self.unreachable(&error))?;
         let date = head.headers.get(DATE).and_then(|date| date.to_str().ok());
         let response = Response {
             status: head.status,
-            // A proxy's error page is not JSON, so ignore parse errors and use the status code.
-            body: serde_json::from_slice(&body).unwrap_or_default(),
+            body: self.read_json(body).await?,
             date: date.and_then(|date| unix_seconds(httpdate::parse_http_date(date).ok()?)),
         };
         if !response.status.is_success() && !response.is_outdated() {

@@ -9,10 +9,12 @@
 mod access;
 mod api;
 mod cleanup;
+mod client;
 mod lease;
 mod name;
 mod pool;
 mod store;
 
+pub use client::SendRequest;
 pub use name::lease_name;
 pub use store::LeaseStore;

@@ -6,14 +6,16 @@
 //! this module sends probes until one gets a response, and cancels the others.
 
 use std::convert::Infallible;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryStreamExt};
 use http::{Request, Uri};
-use kube::client::Body;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::client::{Body, Client};
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of probes in each round. The total is small, because each probe can cost a struggling
@@ -26,12 +28,12 @@ const COOLDOWN_PER_PROBE: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
 pub(crate) struct Pool {
-    client: kube::Client,
+    client: Client,
     cooldown_end: Arc<Mutex<Instant>>,
 }
 
 impl Pool {
-    pub(crate) fn new(client: kube::Client) -> Self {
+    pub(crate) fn new(client: Client) -> Self {
         Self {
             client,
             cooldown_end: Arc::new(Mutex::new(Instant::now())),
@@ -39,7 +41,7 @@ impl Pool {
     }
 
     /// Sends `request`. If it stalls, removes dead connections so that a retry gets through.
-    pub(crate) async fn send(&self, request: Request<Body>) -> kube::Result<http::Response<Body>> {
+    pub(crate) async fn send(&self, request: Request<Vec<u8>>) -> io::Result<http::Response<Body>> {
         tokio::select! {
             biased;
             response = self.client.send(request) => response,
@@ -74,11 +76,11 @@ impl Pool {
     /// Resolves after any response or error. `/livez` needs no permission, and is exempt from the
     /// server's request queues.
     async fn probe(&self) {
-        let mut request = Request::new(Body::empty());
+        let mut request = Request::new(Vec::new());
         *request.uri_mut() = Uri::from_static("/livez");
         if let Ok(response) = self.client.send(request).await {
             // A connection returns to the pool only after the whole response has been read.
-            drop(response.into_body().collect_bytes().await);
+            drop(response.into_body().try_concat().await);
         }
     }
 }

@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::api::{Api, Dated, Event};
 use crate::cleanup::{self, Activity};
+use crate::client::{Client, SendRequest};
 use crate::lease::{Expiry, Lease};
 use crate::name::lease_name;
 
@@ -51,20 +52,28 @@ impl LeaseStore {
     /// Creates a store for the Leases in the Kubernetes namespace `namespace`, such as
     /// `client.default_namespace()`.
     ///
+    /// Pass your `kube::Client` as `client`, and the function `kube::Client::send` as `send`. This
+    /// crate does not depend on kube, so it works with the version that you have: 3.1, 4 or 5.
+    ///
     /// Sends no request. If the namespace is invalid or missing, or access is denied, each acquire
     /// fails with [`LockError::Unavailable`](lock_runtime::LockError::Unavailable), which says how
     /// to fix it.
     ///
     /// ```no_run
     /// # async fn example(client: kube::Client) -> Result<(), lock_runtime::LockError> {
-    /// let store = lock_kubernetes::LeaseStore::new(client, "shop");
+    /// let store = lock_kubernetes::LeaseStore::new(client, kube::Client::send, "shop");
     /// let locks = lock_runtime::LockManager::builder().store(store).connect().await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub fn new(client: kube::Client, namespace: impl Into<String>) -> Self {
+    pub fn new<C, B, E>(client: C, send: impl for<'a> SendRequest<'a, C, B, E>, namespace: impl Into<String>) -> Self
+    where
+        C: Send + Sync + 'static,
+        B: http_body::Body<Data: Into<Vec<u8>>, Error = E> + From<Vec<u8>> + Send + 'static,
+        E: std::error::Error + Send + Sync + 'static,
+    {
         Self(Arc::new(Inner {
-            api: Api::new(client, namespace.into()),
+            api: Api::new(Client::new(client, send), namespace.into()),
             activity: Arc::default(),
             state: Mutex::default(),
         }))

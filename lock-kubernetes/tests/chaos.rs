@@ -37,7 +37,11 @@ fn unix_time() -> i64 {
 #[tokio::main(flavor = "current_thread")]
 async fn contend(log: &str, expected_time: i64) {
     assert!((unix_time() - expected_time).abs() < 300, "the clock is not shifted");
-    let store = LeaseStore::new(kube::Client::try_default().await.unwrap(), "default");
+    let store = LeaseStore::new(
+        kube::Client::try_default().await.unwrap(),
+        kube::Client::send,
+        "default",
+    );
     contest::contend(
         LockManager::builder().store(store).connect().await.unwrap(),
         log.as_ref(),

@@ -27,7 +27,7 @@ async fn quickstart_runs_on_kubernetes() -> Result<(), Failure> {
     let replica = async |name| -> Result<_, Failure> {
         let config = Kubeconfig::read_from(server.admin_config("default"))?;
         let config = kube::Config::from_custom_kubeconfig(config, &Default::default()).await?;
-        let store = LeaseStore::new(config.try_into()?, "default");
+        let store = LeaseStore::new(config.try_into()?, kube::Client::send, "default");
         let locks = LockManager::builder().store(store).owner(name).connect().await?;
         // Warm up the connections, because the example uses short ttls.
         locks.lock(name).acquire().await?.release().await?;

@@ -43,10 +43,8 @@ pub(crate) fn docs_rs(shell: &Shell) -> Result<()> {
         let manifest = fs::read_to_string(&path)?;
         let setting = |name| docs_rs_setting(&manifest, name);
         let mut command = shell.cargo(["doc", "--no-deps", "--features", &setting("features").join(",")]);
-        command.arg("--manifest-path").arg(&path).args(setting("cargo-args"));
-        command
-            .current_dir(&elsewhere)
-            .env_remove("K8S_OPENAPI_ENABLED_VERSION");
+        command.arg("--manifest-path").arg(&path);
+        command.current_dir(&elsewhere);
         // docs.rs uses a nightly compiler. That changes how dependencies build, so the other steps
         // must not share the target directory.
         command.env("RUSTC_BOOTSTRAP", "1").env("DOCS_RS", "1");

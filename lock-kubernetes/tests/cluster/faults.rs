@@ -43,12 +43,15 @@ async fn with_delayed_write<S, F>(
         }
     };
     let client = through(&namespace.server.admin_config(""), delay).await;
-    tokio::join!(slow(LeaseStore::new(client, &namespace.name)), async {
-        arrived.notified().await;
-        let output = fast.await;
-        proceed.notify_one();
-        output
-    })
+    tokio::join!(
+        slow(LeaseStore::new(client, kube::Client::send, &namespace.name)),
+        async {
+            arrived.notified().await;
+            let output = fast.await;
+            proceed.notify_one();
+            output
+        }
+    )
 }
 
 /// A starting API server briefly denies requests, which must not fail waiting calls. That window is
@@ -136,6 +139,7 @@ async fn renew_and_release_succeed_if_request_is_duplicated() {
         .unwrap();
     let store = LeaseStore::new(
         through(&namespace.server.admin_config(""), repeat).await,
+        kube::Client::send,
         &namespace.name,
     );
     assert_eq!(store.renew("a", "token", LONG_TTL).await.unwrap(), Ownership::Held);
@@ -162,6 +166,7 @@ async fn closed_or_denied_watch_returns_error() {
         };
         let store = LeaseStore::new(
             through(&namespace.server.admin_config(""), proxy).await,
+            kube::Client::send,
             &namespace.name,
         );
         assert!(store.released("a").await.is_err(), "{code}");
@@ -180,7 +185,7 @@ async fn undeletable_lease_does_not_stop_cleanup() {
         }
     };
     let client = through(&namespace.server.admin_config(""), protect).await;
-    let store = LeaseStore::new(client, &namespace.name);
+    let store = LeaseStore::new(client, kube::Client::send, &namespace.name);
     for key in ["a".to_owned()]
         .into_iter()
         .chain((0..100).map(|number| format!("b{number}")))
@@ -221,7 +226,10 @@ async fn lease_survives_pool_of_dead_connections() {
     let namespace = Namespace::new();
     let proxy = Proxy::with_rtt(namespace.server.port(), Duration::from_millis(40));
     let (client, _) = client(&namespace.server.config(proxy.port(), "", None)).await;
-    let locks = manager(LeaseStore::new(client.clone(), &namespace.name), "web-1");
+    let locks = manager(
+        LeaseStore::new(client.clone(), kube::Client::send, &namespace.name),
+        "web-1",
+    );
     let request = locks.lock("a").ttl(secs(20)).renew_every(secs(2));
     let guard = request.acquire().await.unwrap();
     while proxy.connections() < 30 {

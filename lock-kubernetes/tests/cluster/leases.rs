@@ -98,7 +98,7 @@ async fn fences_increase_after_etcd_restore() {
     let mut server = ApiServer::start();
     let config = server.admin_config("default");
     let next_fence = async || {
-        let store = LeaseStore::new(client(&config).await.0, "default");
+        let store = LeaseStore::new(client(&config).await.0, kube::Client::send, "default");
         let fence = store.try_acquire("a", "token", LONG_TTL).await.unwrap().unwrap();
         store.release("a", "token").await.unwrap();
         fence

@@ -176,7 +176,7 @@ async fn errors_explain_bad_namespace_or_token() {
     let server = &namespace.server;
     let in_namespace = async |name: &str, token| {
         let (client, _) = client(&server.config(server.port(), "", token)).await;
-        manager(LeaseStore::new(client, name), "web-1")
+        manager(LeaseStore::new(client, kube::Client::send, name), "web-1")
     };
     let missing = in_namespace(&format!("{}-missing", namespace.name), None).await;
     follow_advice(&namespace, &error_of(&missing).await);

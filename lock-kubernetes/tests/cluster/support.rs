@@ -121,7 +121,7 @@ impl Namespace {
 
     pub(crate) async fn store_with(&self, config: &Path) -> (LeaseStore, Requests) {
         let (client, requests) = client(config).await;
-        (LeaseStore::new(client, &self.name), requests)
+        (LeaseStore::new(client, kube::Client::send, &self.name), requests)
     }
 
     pub(crate) async fn manager(&self, owner: &str) -> LockManager {

@@ -123,7 +123,7 @@ async fn client(config: &Path) -> Result<kube::Client> {
 /// Returns the milliseconds from the leader's stop until the standby leads.
 async fn our_failover(config: &Path, trial: u32, stop_after: Duration) -> Result<f64> {
     let campaign = async || {
-        let store = LeaseStore::new(client(config).await?, "default");
+        let store = LeaseStore::new(client(config).await?, kube::Client::send, "default");
         let locks = LockManager::builder().store(store).connect().await?;
         anyhow::Ok(locks.lock(format!("ours-{trial}")).ttl(TTL).campaign()?)
     };
