@@ -151,10 +151,12 @@ fn needed<'a>(features: &str, packages: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// Whether a dependency is inherited from the workspace, or is a path dependency that cannot be.
-/// That applies to a path without a version, and to one that turns off default features.
+/// That applies to a path without a version, and to one that turns off default features. Any other
+/// exception gives its reason.
 fn declared_once(line: &str) -> bool {
     let is_path = line.contains(" path = ");
     line.contains("workspace = true")
+        || line.contains(" # not from the workspace, ")
         || is_path && (!line.contains("version") || line.contains("default-features = false"))
 }
 
