@@ -14,7 +14,7 @@
 use crate::jobs::*;
 use crate::*;
 
-/// Getting started: keys, conflict policies, guards, and when not to use a lock.
+/// Getting started: keys, conflict policies, and when not to use a lock.
 ///
 /// <!--
 #[doc = include_str!("getting_started.md")]
@@ -37,6 +37,13 @@ pub mod protecting_data {}
 /// <!--
 #[doc = include_str!("web_services.md")]
 pub mod web_services {}
+
+#[doc(alias = "unlock")]
+/// Guards: locks without the attribute, and code that locks in one method and unlocks in another.
+///
+/// <!--
+#[doc = include_str!("guards.md")]
+pub mod guards {}
 
 #[doc(alias = "deadlock", alias = "reentrant")]
 /// Calling locked functions: nested calls, deadlocks, and several attributes on one function.
@@ -127,6 +134,12 @@ pub mod stores {}
 #[doc = ""]
 #[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
 pub mod production {}
+
+/// Moving: how to change the server, the namespace or a key while the service runs.
+///
+/// <!--
+#[doc = include_str!("moving.md")]
+pub mod moving {}
 
 /// Troubleshooting, by symptom.
 ///

@@ -27,6 +27,7 @@ mod limits;
 mod lost_notifications;
 mod lost_replies;
 mod methods;
+mod moving;
 mod namespaces;
 mod nesting;
 mod order;
