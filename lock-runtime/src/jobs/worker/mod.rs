@@ -152,6 +152,14 @@ impl Worker {
     /// again. The interrupted run does not count as an attempt. A job's `compensate` runs first,
     /// for at most 5 s, and its result is ignored.
     ///
+    /// A body that blocks its thread cannot be dropped. If it returns `Ok` after the grace period,
+    /// its job is done, except in two cases:
+    ///
+    /// - The body has noticed the stop, through `ensure_held`, `is_held`, `lost` or `ended`. It may
+    ///   then have left work undone, so the job runs again.
+    /// - The manager's shutdown has ended its lease. The job then runs again, unless it has
+    ///   `on_lost = "continue"`.
+    ///
     /// ```
     /// use std::time::Duration;
     ///
