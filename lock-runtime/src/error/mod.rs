@@ -1,6 +1,7 @@
 //! `LockError`: all errors of this library. `LostReason`: why a lease was lost.
 
 mod conflict;
+mod lost_reason;
 
 use std::error::Error;
 use std::fmt;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use self::conflict::ConflictCause;
+pub use self::lost_reason::LostReason;
 use crate::holder::{Holder, StoredLock};
 use crate::key::{Key, Keys};
 
@@ -230,6 +232,13 @@ pub enum LockError {
     ///
     /// If the function was renamed or moved, add `formerly`. Replicas of the earlier version return
     /// this error for results of the new one, until the deploy is complete.
+    ///
+    /// A result is also unreadable if it changes when it is serialized and deserialized. A float
+    /// may differ by 2e-9 plus 1e-15 of its size, or in the sign of a zero. The usual causes are:
+    ///
+    /// - a field with `#[serde(skip_deserializing)]`
+    /// - a `HashSet` that is joined into one string, because its order varies
+    /// - the `…WithFrac` helpers of serde_with 3.25, except for seconds as `f64`
     ///
     /// If it is safe to run the function again, delete the result with
     /// [`forget`](crate::LockManager::forget) or `distributed-lock forget`. Otherwise use another
@@ -630,38 +639,6 @@ impl LockError {
 
 fn for_key(key: Option<&Key>) -> impl fmt::Display {
     key.map_or_else(String::new, |key| format!(" for lock `{key}`"))
-}
-
-/// Why a lease was lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum LostReason {
-    /// The ttl ran out. Either renewal is turned off and the lease was not
-    /// [extended](crate::Lease::extend), or the backend did not confirm a renewal in time, or the
-    /// machine slept.
-    Expired,
-    /// Another caller holds the lock now.
-    Taken,
-    /// The key is gone: an operator deleted it, the server evicted it, or the server lost it in a
-    /// restart or a failover.
-    Missing,
-    /// The lease was held for longer than `max_hold`.
-    MaxHold,
-    /// The manager was shut down, and the grace period for running bodies has ended. A blocking
-    /// closure also gets this reason once its leader, schedule or worker has stopped.
-    Shutdown,
-}
-
-impl fmt::Display for LostReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Expired => "its ttl ran out before it was renewed",
-            Self::Taken => "another caller now holds the lock",
-            Self::Missing => "its key is gone from the server",
-            Self::MaxHold => "`max_hold` was exceeded",
-            Self::Shutdown => "its manager, leader, schedule or worker was shut down",
-        })
-    }
 }
 
 #[cfg(test)]
