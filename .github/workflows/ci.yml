@@ -78,6 +78,7 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-deny,cargo-nextest
+      - run: cargo xtask ci --only 'install lines'
       - run: cargo update
       - run: cargo xtask ci --only test
       - run: cargo xtask ci --only 'other suites'

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
 use crate::{
-    accounts, bench, changes, dependencies, etcd, fault_runs, kubernetes, mysql, packages, readme, release, servers,
-    test,
+    accounts, bench, changes, dependencies, etcd, fault_runs, install_lines, kubernetes, mysql, packages, readme,
+    release, servers, test,
 };
 
 /// The minimum supported Rust version.
@@ -183,6 +183,8 @@ const STEPS: &[Step] = &[
     ("lints of accounts", When::Thorough, accounts::lint),
     ("clients", When::Thorough, accounts::other_clients),
     ("sqlx versions", When::Thorough, accounts::with_each_sqlx),
+    ("kube versions", When::Thorough, install_lines::with_each_kube),
+    ("install lines", When::Thorough, install_lines::check),
     ("oldest frameworks", When::Thorough, dependencies::oldest_frameworks),
     ("bench", When::Thorough, bench::check),
     ("readme", When::Thorough, readme::check),

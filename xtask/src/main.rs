@@ -10,6 +10,7 @@ mod dependencies;
 mod etcd;
 mod fault_runs;
 mod flags;
+mod install_lines;
 mod kubernetes;
 mod mysql;
 mod packages;

@@ -55,11 +55,13 @@ fn example_controller_elects_leader_with_minimal_role() {
             .parent()
             .unwrap()
             .with_file_name("examples");
+        // `cargo xtask ci --only "kube versions"` builds the example with other versions of kube.
+        let program = std::env::var_os("LOCK_TESTS_CONTROLLER").map_or(folder.join("controller"), Into::into);
         let mut command = process::command("sh");
         // Merge stderr into stdout, so that a warning fails the test as an unexpected line.
         command
             .args(["-c", r#"exec "$0" 2>&1"#])
-            .arg(folder.join("controller"))
+            .arg(program)
             .env("KUBECONFIG", &config);
         Piped::spawn(command)
     };
