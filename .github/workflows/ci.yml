@@ -4,10 +4,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  # Before a release.
-  workflow_dispatch:
-  schedule:
-    - cron: '17 4 * * MON'
 
 permissions:
   contents: read
@@ -22,11 +18,10 @@ env:
 
 jobs:
   ci:
-    if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 90
     env:
-      # Slow steps run only if their files differ from this commit.
+      # A store's tests run only if its crate differs from this commit.
       CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
     steps:
       - uses: actions/checkout@v4
@@ -35,15 +30,11 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
-      # Installs the Kubernetes API server, and the oldest Rust that we support.
+      # Installs the Kubernetes API server and MySQL.
       - uses: mamba-org/setup-micromamba@v2
-      - if: github.event_name != 'workflow_dispatch'
-        run: cargo xtask ci
-      - if: github.event_name == 'workflow_dispatch'
-        run: cargo xtask ci --thorough
+      - run: cargo xtask ci
 
   macos:
-    if: github.event_name != 'schedule'
     runs-on: macos-15
     timeout-minutes: 60
     steps:
@@ -58,7 +49,6 @@ jobs:
 
   # The test harness needs Unix, so this only checks that the library and the CLI compile.
   windows:
-    if: github.event_name != 'schedule'
     runs-on: windows-2025
     timeout-minutes: 30
     steps:
@@ -66,23 +56,3 @@ jobs:
       - run: rustup toolchain install $env:RUSTUP_TOOLCHAIN --profile minimal
       - uses: Swatinem/rust-cache@v2
       - run: cargo check --locked --package lock-runtime --package lock-cli
-
-  # Users get the newest dependencies, and the Redis connection relies on more than the `redis` crate promises.
-  weekly:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - uses: taiki-e/install-action@v2
-        with:
-          tool: cargo-deny,cargo-nextest
-      - run: cargo xtask ci --only 'install lines'
-      - run: cargo update
-      - run: cargo xtask ci --only test
-      - run: cargo xtask ci --only 'other suites'
-      - if: ${{ !cancelled() }}
-        run: |
-          cargo deny check
-          cd lock-etcd && cargo update && cargo deny check

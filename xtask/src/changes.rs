@@ -1,4 +1,4 @@
-//! Finds the changed files, so that `cargo xtask ci` can skip slow steps that they do not affect.
+//! Finds the changed files, so that `cargo xtask ci` can skip the stores that are unchanged.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,10 +21,9 @@ pub(crate) fn base(shell: &Shell) -> String {
         .unwrap_or_else(|| "HEAD~".to_owned())
 }
 
-/// Whether a file that matches one of these git pathspecs differs from `base`. True if git cannot
-/// tell.
-pub(crate) fn touches(shell: &Shell, base: &str, pathspecs: &[&str]) -> bool {
-    git(shell, &[&["diff", "--quiet", base, "--"], pathspecs].concat()).is_none()
+/// Whether a file in `folder` differs from `base`. True if git cannot tell.
+pub(crate) fn touches(shell: &Shell, base: &str, folder: &str) -> bool {
+    git(shell, &["diff", "--quiet", base, "--", folder]).is_none()
 }
 
 /// Records `HEAD` as the next [`base`], unless there are uncommitted changes.
@@ -32,7 +31,7 @@ pub(crate) fn touches(shell: &Shell, base: &str, pathspecs: &[&str]) -> bool {
 /// # Errors
 /// When the target directory cannot be written.
 pub(crate) fn record_pass(shell: &Shell) -> Result<()> {
-    match commit(shell, "HEAD").filter(|head| !touches(shell, head, &["."])) {
+    match commit(shell, "HEAD").filter(|head| !touches(shell, head, ".")) {
         Some(head) => fs::create_dir_all(shell.target())
             .and_then(|()| fs::write(last_passed(shell), head))
             .context("cannot record the commit that has passed"),

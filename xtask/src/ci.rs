@@ -1,14 +1,13 @@
-//! `cargo xtask ci`: all checks that must pass before a change is merged.
+//! `cargo xtask ci`: the checks before each merge, and the slower ones of each night.
 
 use std::time::{Duration, Instant};
-use std::{fs, panic, thread};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
 use crate::{
     accounts, bench, changes, dependencies, etcd, fault_runs, install_lines, kubernetes, mysql, packages, readme,
-    release, servers, test,
+    release, safeguards, servers, test,
 };
 
 /// The minimum supported Rust version.
@@ -17,201 +16,97 @@ const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
 /// Which steps are run.
 #[derive(clap::Args)]
 pub(crate) struct Flags {
-    /// Also run the slow steps that rarely fail, as before a release
+    /// Run the steps of each night instead of those of each merge. They take hours
     #[arg(long)]
-    thorough: bool,
+    nightly: bool,
     /// Run only the steps with this prefix, such as `newest` or `publish`
-    #[arg(long, value_name = "STEP", conflicts_with = "thorough")]
+    #[arg(long, value_name = "STEP", conflicts_with = "nightly")]
     only: Option<String>,
+    /// Print the names of the steps instead of running them
+    #[arg(long)]
+    list: bool,
 }
 
-/// When a step runs. With `--thorough`, all do.
-#[derive(Clone, Copy)]
-enum When {
-    Always,
-    /// A file that matches one of these git pathspecs has changed.
-    Changed(&'static [&'static str]),
-    Thorough,
-}
+type Step = (&'static str, fn(&Shell) -> Result<()>);
 
-type Step = (&'static str, When, fn(&Shell) -> Result<()>);
-
-/// The manifests that the steps in [`dependencies`] build.
-const MANIFESTS: &[&str] = &["Cargo.toml", "lock-*/Cargo.toml", "tests/consumers/*/Cargo.toml"];
-
-/// The simulation, and the code that decides which requests Redis gets.
-const SIMULATED: &[&str] = &[
-    "tests/sim",
-    "lock-runtime/src/acquire",
-    "lock-runtime/src/background",
-    "lock-runtime/src/lease",
-    "lock-runtime/src/backend/redis",
-    "lock-runtime/src/backend/cleanup.rs",
-    "lock-runtime/src/backend/release_retries.rs",
+/// The steps of each merge, which must fit into 25 minutes on two cores. Those that fail fastest
+/// come first.
+const EACH_MERGE: &[Step] = &[
+    ("format", format),
+    ("clippy", clippy),
+    ("without features", |shell| clippy_with(shell, "")),
+    ("PostgreSQL alone", postgres_alone),
+    ("documentation", documentation),
+    ("suites", test::suites),
+    ("doctests", test::doctests),
+    ("compile-fail", test::compile_fail),
+    ("accounts", accounts::test),
 ];
 
-/// The tests that run on each server, and all that they use on PostgreSQL.
-const ON_POSTGRES: &[&str] = &[
-    "Cargo.lock",
-    "lock-macros/src",
-    "lock-runtime/src",
-    ":!lock-runtime/src/backend/redis",
-    ":!lock-runtime/src/guide",
-    "tests/macros",
-    "tests/postgres-server",
-    "tests/src",
-    "tests/tests/contention",
-    "tests/tests/faults",
-    "tests/tests/jobs",
-    "tests/tests/random_programs",
+/// These run each night, and also for a merge that changes the crate `lock-NAME`.
+const STORES: &[Step] = &[
+    ("kubernetes", kubernetes::check),
+    ("etcd", etcd::check),
+    ("mysql", mysql::check),
 ];
 
-/// The payment service, its clients, and the library code that it uses.
-const PAYMENTS: &[&str] = &[
-    "Cargo.toml",
-    "lock-macros/Cargo.toml",
-    "examples/accounts",
-    "tests/chaos/src/payments.rs",
-    "lock-runtime/Cargo.toml",
-    "lock-runtime/src",
-    "lock-macros/src",
-    "tests/postgres-server",
-    "tests/src",
-];
-
-/// The code that decides which statements a load balancer sees, and its test.
-const PGPOOL: &[&str] = &[
-    "examples/accounts/tests/pgpool.rs",
-    "lock-runtime/src/backend/postgres",
-    "lock-runtime/src/jobs/enqueue/prepared_job.rs",
-    "lock-runtime/src/transaction",
-];
-
-/// `lock-kubernetes`, the code that it runs on, and its test server.
-const KUBERNETES: &[&str] = &[
-    "lock-kubernetes",
-    "lock-runtime/src/store",
-    "lock-runtime/src/backend/lock_store",
-    "tests/src/kubernetes.rs",
-    "tests/src/contest.rs",
-    "xtask/src/kubernetes.rs",
-];
-
-/// `lock-etcd`, the code that it runs on, and its test cluster.
-const ETCD: &[&str] = &[
-    "lock-etcd",
-    "lock-runtime/src/store",
-    "lock-runtime/src/backend/lock_store",
-    "tests/src/etcd.rs",
-    "tests/src/contest.rs",
-    "xtask/src/etcd.rs",
-];
-
-/// `lock-mysql`, the code that it runs on, and its test server.
-const MYSQL: &[&str] = &[
-    "lock-mysql",
-    "lock-cli/src/mysql.rs",
-    "lock-cli/src/server.rs",
-    "lock-cli/tests/mysql.rs",
-    "lock-runtime/src/store",
-    "lock-runtime/src/backend/lock_store",
-    "tests/src/mysql.*",
-    "tests/src/contest.rs",
-    "xtask/src/mysql.rs",
-];
-
-/// The packages that no step builds each time, and all that they use or include.
-const OTHER_PACKAGES: &[&str] = &[
-    "Cargo.*",
-    "lock-*",
-    "examples",
-    "tests/Cargo.toml",
-    "tests/bench",
-    "tests/fuzz",
-    "tests/macros",
-    "tests/postgres-server",
-    "tests/src",
-    "tests/tests/behaviour",
-    ":!*.md",
-];
-
-/// The steps that run alongside the tests. They have their own target directories, and do not
-/// depend on timing.
-const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
-
-/// All steps. Those that fail fastest come first.
-const STEPS: &[Step] = &[
-    ("format", When::Always, format),
-    ("clippy", When::Always, clippy),
-    ("without features", When::Always, |shell| clippy_with(shell, "")),
-    ("PostgreSQL alone", When::Always, postgres_alone),
-    ("documentation", When::Always, documentation),
-    ("test", When::Always, |shell| test::run(shell, test::WORKSPACE)),
-    ("other suites", When::Always, test::other_suites),
-    ("interop", When::Always, test::interop),
-    ("compile-fail", When::Always, test::compile_fail),
-    ("warnings", When::Always, test::warnings),
-    (
-        "coverage",
-        When::Changed(&["lock-macros", "tests/ui/tools"]),
-        test::coverage,
-    ),
-    ("plain cargo", When::Always, test::plain_cargo),
-    ("other packages", When::Changed(OTHER_PACKAGES), other_packages),
-    (
-        "faults on PostgreSQL",
-        When::Changed(ON_POSTGRES),
-        test::faults_on_postgres,
-    ),
-    ("newest dependencies", When::Changed(MANIFESTS), dependencies::newest),
-    ("oldest dependencies", When::Changed(MANIFESTS), dependencies::oldest),
-    ("models", When::Changed(&["tests/models"]), models),
-    ("simulation", When::Changed(SIMULATED), simulation),
-    ("accounts", When::Changed(PAYMENTS), accounts::test),
-    ("payments", When::Changed(PAYMENTS), |shell| {
-        fault_runs::payments(shell, 300)
-    }),
-    ("pgpool", When::Changed(PGPOOL), accounts::behind_pgpool),
-    ("kubernetes", When::Changed(KUBERNETES), kubernetes::check),
-    ("etcd", When::Changed(ETCD), etcd::check),
-    ("mysql", When::Changed(MYSQL), mysql::check),
-    ("feature sets", When::Thorough, feature_sets),
-    ("seeds of all tests", When::Thorough, simulation_tests),
-    ("soak", When::Thorough, soak),
-    ("pgbouncer", When::Thorough, test::behind_pgbouncer),
-    ("aws-lc", When::Thorough, test::with_aws_lc),
-    ("lints of accounts", When::Thorough, accounts::lint),
-    ("clients", When::Thorough, accounts::other_clients),
-    ("sqlx versions", When::Thorough, accounts::with_each_sqlx),
-    ("kube versions", When::Thorough, install_lines::with_each_kube),
-    ("install lines", When::Thorough, install_lines::check),
-    ("oldest frameworks", When::Thorough, dependencies::oldest_frameworks),
-    ("bench", When::Thorough, bench::check),
-    ("readme", When::Thorough, readme::check),
-    ("links in programs", When::Thorough, programs_documentation),
-    ("publish", When::Thorough, release::dry_run),
-    ("docs.rs", When::Thorough, release::docs_rs),
-    ("oldest toolchain", When::Thorough, oldest_toolchain),
+/// Each of these is a job of its own, so none may rely on an earlier step.
+const EACH_NIGHT: &[Step] = &[
+    ("interop", test::interop),
+    ("warnings", test::warnings),
+    ("coverage", test::coverage),
+    ("plain cargo", test::plain_cargo),
+    ("fuzz targets", fuzz_targets),
+    ("feature sets", feature_sets),
+    ("lints of accounts", accounts::lint),
+    ("links in programs", programs_documentation),
+    ("models", models),
+    ("simulation", simulation),
+    ("seeds of all tests", simulation_tests),
+    ("chaos", test::short_chaos),
+    ("soak", soak),
+    ("payments", |shell| fault_runs::payments(shell, 300)),
+    ("pgpool", accounts::behind_pgpool),
+    ("pgbouncer", test::behind_pgbouncer),
+    ("server valkey-9.1", |shell| test::run_on(shell, "valkey-9.1")),
+    ("server redis-8.8", |shell| test::run_on(shell, "redis-8.8")),
+    ("server postgres-14", |shell| test::run_on(shell, "postgres-14")),
+    ("server postgres-18", |shell| test::run_on(shell, "postgres-18")),
+    ("aws-lc", test::with_aws_lc),
+    ("clients", accounts::other_clients),
+    ("sqlx versions", accounts::with_each_sqlx),
+    ("kube versions", install_lines::with_each_kube),
+    ("install lines", install_lines::check),
+    ("newest dependencies", dependencies::newest),
+    ("oldest dependencies", dependencies::oldest),
+    ("oldest frameworks", dependencies::oldest_frameworks),
+    ("oldest toolchain", oldest_toolchain),
+    ("bench", bench::check),
+    ("readme", readme::check),
+    ("publish", release::dry_run),
+    ("docs.rs", release::docs_rs),
+    ("safeguards", |shell| safeguards::run(shell, None)),
 ];
 
 impl Flags {
     fn steps(&self, shell: &Shell) -> Result<Vec<Step>> {
-        let mut steps = Vec::from(STEPS);
         if let Some(prefix) = &self.only {
-            steps.retain(|(name, ..)| name.starts_with(prefix));
-            let names: Vec<_> = STEPS.iter().map(|(name, ..)| *name).collect();
-            let names = names.join(", ");
+            let mut steps = [EACH_MERGE, STORES, EACH_NIGHT].concat();
+            let names = Vec::from_iter(steps.iter().map(|(name, _)| *name)).join(", ");
+            steps.retain(|(name, _)| name.starts_with(prefix));
             ensure!(!steps.is_empty(), "there is no step `{prefix}`; there are: {names}");
-        } else if !self.thorough {
-            let base = changes::base(shell);
-            steps.retain(|(name, when, _)| match when {
-                When::Changed(files) if !changes::touches(shell, &base, files) => {
-                    println!("{name}: skipped, no change since {base} in {}", files.join(", "));
-                    false
-                }
-                When::Always | When::Changed(_) => true,
-                When::Thorough => false,
-            });
+            return Ok(steps);
+        }
+        if self.nightly {
+            return Ok([STORES, EACH_NIGHT].concat());
+        }
+        let (mut steps, base) = (EACH_MERGE.to_vec(), changes::base(shell));
+        for step @ (name, _) in STORES {
+            if changes::touches(shell, &base, &format!("lock-{name}")) {
+                steps.push(*step);
+            } else {
+                eprintln!("{name}: skipped, because lock-{name} has not changed since {base}");
+            }
         }
         Ok(steps)
     }
@@ -223,20 +118,11 @@ impl Flags {
 /// When a step fails, or `--only` matches no step.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     let steps = flags.steps(shell)?;
-    let (background, foreground): (Vec<_>, Vec<_>) = steps
-        .into_iter()
-        .partition(|(name, ..)| flags.only.is_none() && BACKGROUND.contains(name));
-    fs::create_dir_all(shell.target()).context("cannot make the target directory")?;
-    let log = shell.target().join("ci-background.log");
-    let background_shell = shell.in_background(&log)?;
-    let (mut report, background_report) = thread::scope(|scope| {
-        let background = scope.spawn(|| run_steps(&background_shell, &background));
-        (run_steps(shell, &foreground), background.join())
-    });
-    report.extend(background_report.unwrap_or_else(|payload| panic::resume_unwind(payload)));
-    let output = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
-    print!("{}", String::from_utf8_lossy(&output));
-
+    if flags.list {
+        steps.iter().for_each(|(name, _)| println!("{name}"));
+        return Ok(());
+    }
+    let report = run_steps(shell, &steps);
     println!();
     for (name, took, result) in &report {
         println!("{}", line(name, *took, result));
@@ -247,14 +133,14 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         .map(|(name, ..)| *name)
         .collect();
     ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
-    if flags.only.is_none() {
+    if flags.only.is_none() && !flags.nightly {
         changes::record_pass(shell)?;
     }
     Ok(())
 }
 
 fn run_steps(shell: &Shell, steps: &[Step]) -> Vec<(&'static str, Duration, Result<()>)> {
-    let run_step = |(name, _, step): &Step| {
+    let run_step = |(name, step): &Step| {
         let start = Instant::now();
         let result = step(shell);
         if let Err(error) = &result {
@@ -294,6 +180,7 @@ fn clippy(shell: &Shell) -> Result<()> {
         "--test=ui",
         "--test=tools",
         "--test=interop",
+        "--test=short",
         "--",
         "-D",
         "warnings",
@@ -312,26 +199,14 @@ pub(crate) fn lint_package(shell: &Shell, package: &str) -> Result<()> {
     shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// Checks that the stores' tests and the separate workspaces compile. `accounts` has its own step.
-fn other_packages(shell: &Shell) -> Result<()> {
-    etcd::provide_protoc(shell)?;
-    for (folder, arguments) in [
-        (
-            ".",
-            "check --package=lock-kubernetes --package=lock-mysql --examples --test=*",
-        ),
-        ("lock-etcd", "check --locked --test=*"),
-        ("tests/bench", "check --locked --all-targets"),
-        ("tests/fuzz", "check"),
-    ] {
-        // A check links nothing, so libFuzzer need not be built.
-        shell.run(
-            shell
-                .cargo_in(folder, arguments)
-                .env("CUSTOM_LIBFUZZER_PATH", "/not/built/libfuzzer.a"),
-        )?;
-    }
-    Ok(())
+/// Checks that the fuzz targets compile.
+fn fuzz_targets(shell: &Shell) -> Result<()> {
+    // A check links nothing, so libFuzzer need not be built.
+    shell.run(
+        shell
+            .cargo_in("tests/fuzz", "check")
+            .env("CUSTOM_LIBFUZZER_PATH", "/not/built/libfuzzer.a"),
+    )
 }
 
 /// Checks combinations of features that the other steps do not build.
@@ -384,7 +259,7 @@ fn models(shell: &Shell) -> Result<()> {
     shell.run(&mut shell.cargo(["test", "--package", "lock-models"]))
 }
 
-/// Runs the simulation's binary. Its tests have dependencies that would double the build time.
+/// Runs more seeds than the simulation's tests do, in an optimized build.
 fn simulation(shell: &Shell) -> Result<()> {
     fault_runs::simulation(shell, &["--seeds".into(), "300".into()])
 }

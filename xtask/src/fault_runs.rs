@@ -82,7 +82,7 @@ pub(crate) fn payments(shell: &Shell, count: u32) -> Result<()> {
     // Build the service together with the example's tests, so that both share one build.
     shell.run(&mut accounts::cargo(shell, "test --locked --no-run --quiet"))?;
     // The clients mostly wait, so the debug build of the tests is fast enough.
-    test::build(shell)?;
+    test::build_chaos(shell)?;
     let programs = shell.target().join("debug");
     let mut clients = shell.command(programs.join("lock-chaos"));
     shell.run(

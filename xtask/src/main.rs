@@ -44,7 +44,7 @@ fn main() -> ExitCode {
 fn run(task: Task) -> anyhow::Result<()> {
     let shell = Shell::new()?;
     match task {
-        Task::Test { server: None } => test::run(&shell, test::LIBRARY),
+        Task::Test { server: None } => test::run(&shell),
         Task::Test { server: Some(name) } => test::run_on(&shell, &name),
         Task::Kubernetes(flags) => kubernetes::run(&shell, &flags),
         Task::Etcd(flags) => etcd::run(&shell, &flags),

@@ -1,8 +1,6 @@
 //! Runs commands. Each is printed before it runs, and named in its error.
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -11,8 +9,6 @@ use anyhow::{Context, Result, bail, ensure};
 /// Runs commands in the workspace's root.
 pub(crate) struct Shell {
     root: PathBuf,
-    /// The file for the output of [`Shell::run`], if this is a background shell.
-    log: Option<File>,
 }
 
 impl Shell {
@@ -29,23 +25,7 @@ impl Shell {
             "{} was moved since xtask was built: `touch xtask/src/main.rs` and try again",
             root.display()
         );
-        Ok(Shell {
-            root: root.to_owned(),
-            log: None,
-        })
-    }
-
-    /// Returns a shell that runs its commands at the lowest priority. [`Shell::run`] then writes
-    /// their output to the file `log`.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
-    pub(crate) fn in_background(&self, log: &Path) -> Result<Shell> {
-        let log = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
-        Ok(Shell {
-            root: self.root.clone(),
-            log: Some(log),
-        })
+        Ok(Shell { root: root.to_owned() })
     }
 
     /// The workspace's root.
@@ -80,13 +60,7 @@ impl Shell {
     /// It removes the package variables that `cargo run` has set. Otherwise build scripts that read
     /// them, such as ring's, would run again on every switch between `cargo` and `cargo xtask`.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = if self.log.is_some() && find_program("nice").is_some() {
-            let mut nice = Command::new("nice");
-            nice.args(["-n", "19"]).arg(program);
-            nice
-        } else {
-            Command::new(program)
-        };
+        let mut command = Command::new(program);
         command.current_dir(&self.root).stdin(Stdio::null());
         for (name, _) in std::env::vars_os() {
             let about_this_package = name
@@ -104,10 +78,7 @@ impl Shell {
     /// # Errors
     /// When it cannot be started or fails.
     pub(crate) fn run(&self, command: &mut Command) -> Result<()> {
-        let line = match &self.log {
-            Some(log) => redirect(command, log).context("cannot write the log")?,
-            None => announce(command),
-        };
+        let line = announce(command);
         let status = command.status().with_context(|| format!("cannot start `{line}`"))?;
         succeeded(status, &line)
     }
@@ -154,13 +125,6 @@ fn announce(command: &Command) -> String {
     let line = shown(command);
     eprintln!("\n$ {line}");
     line
-}
-
-fn redirect(command: &mut Command, mut log: &File) -> std::io::Result<String> {
-    let line = shown(command);
-    writeln!(log, "\n$ {line}")?;
-    command.stdout(log.try_clone()?).stderr(log.try_clone()?);
-    Ok(line)
 }
 
 /// Formats a command as a user would type it, with its environment variables.

@@ -10,7 +10,7 @@ use crate::servers::{self, Kind};
 use crate::shell::Shell;
 
 /// The library and its test suites, for `cargo xtask test`.
-pub(crate) const LIBRARY: &[&str] = &[
+const LIBRARY: &[&str] = &[
     "--package=lock-macros",
     "--package=lock-runtime",
     "--package=lock-tests",
@@ -18,7 +18,7 @@ pub(crate) const LIBRARY: &[&str] = &[
 
 /// The packages of all steps of `cargo xtask ci` here. Another selection would change the features
 /// of their dependencies, and cause a rebuild. The models and the stores are steps of their own.
-pub(crate) const WORKSPACE: &[&str] = &[
+const WORKSPACE: &[&str] = &[
     "--workspace",
     "--exclude=lock-models",
     "--exclude=lock-kubernetes",
@@ -42,24 +42,24 @@ const NODE_REDLOCK: [&str; 2] = ["redlock@5.0.0-beta.2", "ioredis@5.8.2"];
 /// The tests mostly wait, for a ttl or for a server. `.config/nextest.toml` has the same number.
 const THREADS: &str = "12";
 
-/// The same for the other suites, whose servers and processes need more CPU time. Six keep two
-/// cores busy, so more would only make each test slower.
-const HEAVY_THREADS: &str = "6";
+/// The same for the other suites, whose servers and processes need more CPU time. With more,
+/// each test would only get slower on two cores.
+const HEAVY_THREADS: &str = "8";
 
-/// Runs the main suites, and the unit tests and doctests of `packages`.
+/// Runs the main suites, and the unit tests and doctests of the library.
 ///
 /// # Errors
 /// When a server is missing, or a test fails.
-pub(crate) fn run(shell: &Shell, packages: &[&str]) -> Result<()> {
+pub(crate) fn run(shell: &Shell) -> Result<()> {
     let missing = packages::missing(shell, &[REDIS, POSTGRES].concat());
     println!("cargo xtask test: unit tests, doctests, and the API in process, on Redis and on PostgreSQL");
-    println!("  `cargo xtask ci` runs all other tests too");
+    println!("  `cargo xtask ci` runs the other suites too");
     println!("  {}", missing.describe());
     missing.provide(shell)?;
     let mut targets = Vec::from(MAIN_SUITES.map(|suite| format!("--test={suite}")));
     targets.push("--lib".to_owned());
-    let tests = with_postgres(shell, test_runner(shell, packages).args(targets));
-    tests.and(shell.run(cargo_test(shell, packages).arg("--doc")))
+    let tests = with_postgres(shell, test_runner(shell, LIBRARY).args(targets));
+    tests.and(shell.run(cargo_test(shell, LIBRARY).arg("--doc")))
 }
 
 /// Runs the example in `lock-cli/tests/cli/shop.rs`, and saves its page for the guide.
@@ -89,33 +89,30 @@ pub(crate) fn plain_cargo(shell: &Shell) -> Result<()> {
     shell.run(shell.cargo(["test"]).envs(missing))
 }
 
-/// Runs the tests that [`run`] and [`faults_on_postgres`] leave out. They include the CLI, the
-/// examples, and short runs of the simulation and of chaos.
+/// Runs the unit tests and the suites on both servers. They include the faults, the random programs,
+/// the simulation, the CLI and the examples.
 ///
 /// # Errors
 /// When a program is missing, or a test fails.
-pub(crate) fn other_suites(shell: &Shell) -> Result<()> {
+pub(crate) fn suites(shell: &Shell) -> Result<()> {
     let programs = [REDIS, POSTGRES, PGBOUNCER, OPENSSL, BROWSER, PROMETHEUS];
     packages::missing(shell, &programs.concat()).provide(shell)?;
-    let mut command = heavy_test_runner(shell);
-    // `cargo test` cannot leave out a target, so it repeats those of `run`.
-    if has_nextest(shell) {
-        let main_suites = MAIN_SUITES.map(|suite| format!("binary_id(lock-tests::{suite})"));
-        command.arg(format!(
-            "--filterset=not (kind(lib) | kind(proc-macro) | {})",
-            main_suites.join(" | ")
-        ));
-    }
-    with_postgres(shell, command.args(["--", "--skip", ON_POSTGRES]))
+    with_postgres(shell, heavy_test_runner(shell).arg("--tests"))
 }
 
-/// Runs PostgreSQL's half of the tests that break a server of their own.
+/// # Errors
+/// When a doctest fails.
+pub(crate) fn doctests(shell: &Shell) -> Result<()> {
+    shell.run(cargo_test(shell, WORKSPACE).arg("--doc"))
+}
+
+/// Runs each kind of `cargo xtask chaos` for a few seconds.
 ///
 /// # Errors
-/// When a server is missing, or a test fails.
-pub(crate) fn faults_on_postgres(shell: &Shell) -> Result<()> {
-    packages::missing(shell, &[REDIS, POSTGRES].concat()).provide(shell)?;
-    with_postgres(shell, heavy_test_runner(shell).args(["--", ON_POSTGRES]))
+/// When a server is missing, or a run finds a violation.
+pub(crate) fn short_chaos(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER].concat()).provide(shell)?;
+    with_postgres(shell, heavy_test_runner(shell).arg("--test=short"))
 }
 
 /// Installs redis-py and node-redlock into the target directory, and runs the tests against them.
@@ -169,7 +166,7 @@ fn with_postgres(shell: &Shell, command: &mut Command) -> Result<()> {
     shell.run(command.envs(postgres.environment()))
 }
 
-/// Runs the compile-fail tests, with the libraries that [`other_suites`] has built.
+/// Runs the compile-fail tests, with the libraries that [`suites`] has built.
 ///
 /// # Errors
 /// When a compiler message differs from the expected one.
@@ -204,12 +201,12 @@ pub(crate) fn coverage(shell: &Shell) -> Result<()> {
     shell.run(command.args(["--test", "tools", "coverage"]))
 }
 
-/// Builds what [`other_suites`] runs.
+/// Builds the program `lock-chaos`, with the same dependencies as the tests.
 ///
 /// # Errors
 /// When the build fails.
-pub(crate) fn build(shell: &Shell) -> Result<()> {
-    shell.run(cargo_test(shell, WORKSPACE).args(["--no-run", "--quiet"]))
+pub(crate) fn build_chaos(shell: &Shell) -> Result<()> {
+    shell.run(cargo_test(shell, WORKSPACE).args(["--test=short", "--no-run", "--quiet"]))
 }
 
 /// Runs the server-dependent tests on the server `name`, one of `servers::names()`.
