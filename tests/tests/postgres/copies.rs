@@ -71,7 +71,16 @@ async fn logical_replication_moves_results_jobs_and_locks() {
     new.sql(&format!("SET ROLE shop; {SCHEMA}"));
     let steps = GUIDE.lines().filter_map(|line| line.split_once(" -- on the "));
     for (statement, server) in steps {
-        (if server.starts_with("old") { &old } else { &new }).sql(statement);
+        let mut statement = statement.to_owned();
+        // The guide has this variant in its text.
+        if old.sql("SHOW server_version_num").starts_with("14") {
+            let tables = old.sql(
+                "SELECT 'TABLE ' || string_agg('distributed_lock.' || tablename, ', ') FROM pg_tables
+                WHERE schemaname = 'distributed_lock'",
+            );
+            statement = statement.replace("TABLES IN SCHEMA distributed_lock", &tables);
+        }
+        (if server.starts_with("old") { &old } else { &new }).sql(&statement);
     }
 
     pay(&locks, "during", 2).await;
