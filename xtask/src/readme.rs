@@ -73,8 +73,8 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
         "3600",
     ]))?;
     // The README's last command runs a script of the user.
-    fs::write(clone.join("migrate.sh"), "#!/bin/sh\n")?;
-    expect(&clone, "chmod +x migrate.sh", "")?;
+    fs::write(clone.join("import.sh"), "#!/bin/sh\n")?;
+    expect(&clone, "chmod +x import.sh", "")?;
     expect(&clone, code(&readme, "sh\ncargo install")?, "order:7")
 }
 
