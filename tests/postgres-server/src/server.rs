@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::server_process::{ServerProcess, find_program, output};
+use crate::server_process::{ServerProcess, find_program, installed, output};
 
 pub(crate) const TEMPLATE_VARIABLE: &str = "LOCK_TESTS_POSTGRES_TEMPLATE";
 
@@ -112,6 +112,16 @@ impl PostgresServer {
     /// A command for the `psql` of the server's version, without arguments.
     pub fn psql() -> Command {
         Command::new(find_program("psql"))
+    }
+
+    /// Like [`psql`](Self::psql), but not version 14, which ignores `HOME` and the IP addresses in
+    /// a certificate.
+    pub fn psql_15_or_later() -> Command {
+        let found = installed("psql").find(|psql| {
+            let version = Command::new(psql).arg("--version").output().unwrap();
+            !String::from_utf8_lossy(&version.stdout).contains("(PostgreSQL) 14.")
+        });
+        Command::new(found.expect("psql 15 or later is not installed"))
     }
 
     /// Changes a setting, and restarts the server.

@@ -187,6 +187,12 @@ pub(crate) fn output(command: &mut Command) -> Result<String, String> {
 }
 
 pub(crate) fn find_program(name: &str) -> PathBuf {
+    let found = installed(name).next();
+    found.unwrap_or_else(|| panic!("{name} is not installed: `cargo xtask test` installs it"))
+}
+
+/// Returns each installed program with this name, the preferred one first.
+pub(crate) fn installed(name: &str) -> impl Iterator<Item = PathBuf> {
     let named = std::env::var_os("POSTGRES_BIN").map(PathBuf::from);
     let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let newest = debian
@@ -197,10 +203,9 @@ pub(crate) fn find_program(name: &str) -> PathBuf {
     let folders = named
         .into_iter()
         .chain(newest)
-        .chain(std::env::split_paths(&path))
+        .chain(Vec::from_iter(std::env::split_paths(&path)))
         .chain(["/usr/sbin".into()]);
-    let found = folders
-        .map(|folder| folder.join(name))
-        .find(|program| program.is_file());
-    found.unwrap_or_else(|| panic!("{name} is not installed: `cargo xtask test` installs it"))
+    folders
+        .map(move |folder| folder.join(name))
+        .filter(|program| program.is_file())
 }

@@ -127,7 +127,7 @@ impl Setup {
     }
 
     fn psql(&self, case: &str) -> Result<String, String> {
-        let mut psql = PostgresServer::psql();
+        let mut psql = PostgresServer::psql_15_or_later();
         psql.args(["-XAtw", "-c", "SELECT 'connected'"]);
         self.log_in(psql, case)
     }
