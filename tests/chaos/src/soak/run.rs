@@ -89,6 +89,11 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     let (running, under_load, ()) = tokio::try_join!(jobs, under_load, callers.run(&is_drained))?;
     changes.await??;
     // Lateness is measured without kills, because a killed worker keeps its jobs until their leases expire.
+    if matches!(plan.topology, Servers::Postgres) {
+        // The last kills may have hit both workers that poll for the fleet. Their watch ends within
+        // 5 s, and the others notice that within 5 s more.
+        tokio::time::sleep(Duration::from_secs(10)).await;
+    }
     let while_idle = Scheduled::while_idle(plan, &locks, &log).await?;
     drain(Duration::MAX, &locks, &mut workers, started, || true).await?;
     let cancelled_under_lock = callers.cancelled_under_lock.into_inner();
