@@ -89,7 +89,8 @@ async fn lease_that_release_has_granted_survives_crash() {
     // A waiter that does not exist, so that no renewal flushes the grant.
     server.sql(
         r#"INSERT INTO distributed_lock.waiter VALUES ('lock:a', gen_random_uuid(), 'the waiter', 'exclusive', 1, 1,
-        now(), NULL, 0, '1 hour', '{"ttl_ms": 600000, "grant_ms": 600000, "fences": 1}', 1)"#,
+        now(), NULL, distributed_lock.epoch_us(now()), '1 hour',
+        '{"ttl_ms": 600000, "grant_ms": 600000, "fences": 1}', 1)"#,
     );
     holder.release().await.unwrap();
     server.kill();

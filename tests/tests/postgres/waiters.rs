@@ -132,9 +132,23 @@ async fn notifications_url_that_delivers_nothing_is_reported_and_not_used() {
 #[tokio::test]
 async fn killed_waiter_with_fewer_permits_blocks_no_later_call() {
     each_way(async |fixture| {
-        let acquire = async |permits| fixture.manager().lock("a").permits(permits).wait(TIMEOUT).acquire().await.unwrap();
+        let acquire = async |permits| {
+            fixture
+                .manager()
+                .lock("a")
+                .permits(permits)
+                .wait(TIMEOUT)
+                .acquire()
+                .await
+                .unwrap()
+        };
         let _holders = [acquire(2).await, acquire(2).await];
-        sql(&fixture, "INSERT INTO distributed_lock.waiter VALUES ('lock:a', gen_random_uuid(), '', 'permits', 2, 1, 'yesterday', NULL, 0, '1500 ms')");
+        sql(
+            &fixture,
+            "INSERT INTO distributed_lock.waiter VALUES ('lock:a', gen_random_uuid(), '', 'permits', 2, 1,
+            'yesterday', NULL, distributed_lock.epoch_us(now()), '1500 ms')",
+        );
         acquire(3).await.release().await.unwrap();
-    }).await;
+    })
+    .await;
 }
