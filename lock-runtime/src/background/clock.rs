@@ -65,10 +65,13 @@ impl Clock {
     /// Tokio does not expose whether its clock is paused, so this reads it between two readings of
     /// the real clock. If tokio's time is not between them, its clock is paused.
     pub(crate) fn for_caller() -> Self {
-        let before = Instant::now();
-        let tokio = tokio_now();
-        let after = Instant::now();
-        if before <= tokio && tokio <= after {
+        let shows_real_time = || {
+            let before = Instant::now();
+            let tokio = tokio_now();
+            before <= tokio && tokio <= Instant::now()
+        };
+        // A paused clock that was advanced shows the real time once, when that overtakes it.
+        if shows_real_time() && shows_real_time() {
             Self::Real
         } else {
             Self::Paused
@@ -180,6 +183,25 @@ mod tests {
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!(Clock::for_caller(), Clock::Paused);
         assert_eq!(Clock::Paused.now().since(before), Duration::from_secs(60));
+    }
+
+    #[test]
+    fn paused_clock_is_detected_while_real_time_overtakes_it() {
+        for _ in 0..50 {
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            builder
+                .enable_time()
+                .start_paused(true)
+                .build()
+                .unwrap()
+                .block_on(async {
+                    tokio::time::advance(Duration::from_millis(1)).await;
+                    let paused_at = tokio_now();
+                    while Instant::now() <= paused_at {
+                        assert_eq!(Clock::for_caller(), Clock::Paused);
+                    }
+                });
+        }
     }
 
     /// Compares the clock's name, because each `ClockId` variant exists only on some systems.
