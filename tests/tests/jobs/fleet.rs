@@ -39,7 +39,12 @@ impl Fleet {
     }
 
     async fn add(&self, count: usize) -> Vec<WorkerTask> {
-        join_all((0..count).map(async |_| self.start(self.worker().await).await)).await
+        // On a busy machine, many simultaneous logins would time out.
+        let mut workers = Vec::new();
+        for _ in 0..count {
+            workers.push(self.worker().await);
+        }
+        join_all(workers.into_iter().map(|worker| self.start(worker))).await
     }
 
     fn requests(&self) -> usize {
