@@ -141,20 +141,24 @@ async fn success_with_future_timestamp_blocks_ticks_and_warns() {
 #[tokio::test]
 async fn outage_logs_few_warnings_for_many_periodic_jobs(backend: Backend) {
     let ((mut server, locks), traces) = (connected(backend).await, lock_tests::traces::Traces::of_process());
+    let prefix = format!("crowd:{backend:?}:");
+    let request = |number| locks.lock(format!("{prefix}{number}")).ttl(Duration::from_secs(2));
     let mut guards = Vec::new();
     for number in 0..200 {
-        let request = || locks.lock(format!("crowd:{number}")).ttl(Duration::from_secs(2));
-        guards.push(request().acquire().await.unwrap());
-        spawn(request().every(Duration::from_secs(1), async |_| Ok::<_, Infallible>(())));
+        guards.push(request(number).acquire().await.unwrap());
     }
     server.kill();
+    // Only now, because their polls would overload a busy machine, and each failed tick is logged.
+    for number in 0..200 {
+        spawn(request(number).every(Duration::from_secs(1), async |_| Ok::<_, Infallible>(())));
+    }
     let warnings =
-        |text| traces.events(|event| event.is_warning() && event.fields.say("crowd:") && event.fields.say(text));
+        |text| traces.events(|event| event.is_warning() && event.fields.say(&prefix) && event.fields.say(text));
     eventually("a warning", TIMEOUT, async || !warnings("backend failed").is_empty()).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(guards.iter().all(|guard| !guard.lease().is_held()));
     assert!(!warnings("lease lost").is_empty());
-    assert!(warnings("").len() < 15, "{}", warnings("").len());
+    assert!(warnings("").len() < 15, "{:#?}", warnings(""));
 }
 
 #[tokio::test]
