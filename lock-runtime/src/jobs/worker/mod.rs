@@ -114,8 +114,9 @@ impl Worker {
 
     /// Sets the maximum number of bodies that run at the same time. The default is 16.
     ///
-    /// Jobs that wait for their locks do not count. The queue lists a job as running until its
-    /// result is stored, so it can report more running jobs than this.
+    /// A job that waits for its lock does not count, unless that lock belongs to a lower attribute.
+    /// The queue lists a job as running until its result is stored, so it can report more running
+    /// jobs than this.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
