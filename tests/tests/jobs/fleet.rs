@@ -42,9 +42,9 @@ impl Fleet {
         // On a busy machine, many simultaneous logins would time out.
         let mut workers = Vec::new();
         for _ in 0..count {
-            workers.push(self.worker().await);
+            workers.push(self.start(self.worker().await).await);
         }
-        join_all(workers.into_iter().map(|worker| self.start(worker))).await
+        workers
     }
 
     fn requests(&self) -> usize {
