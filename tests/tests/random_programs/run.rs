@@ -25,6 +25,10 @@ const WORKER_GRACE: Duration = Duration::from_millis(700);
 const RELEASE_LIMIT: Duration = Duration::from_secs(10);
 const PROGRAM_LIMIT: Duration = Duration::from_secs(400);
 
+/// Programs connect one after the other. On a busy machine, simultaneous logins would all time out,
+/// and so would their retries.
+static CONNECTING: Mutex<()> = Mutex::new(());
+
 pub(crate) enum Setup {
     /// With a paused clock.
     InMemory,
@@ -60,10 +64,10 @@ pub(crate) fn run(program: &Program, setup: &Setup) -> History {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(!has_real_clock).build().unwrap();
     let ended = catch_unwind(AssertUnwindSafe(|| {
-        runtime.block_on(async {
-            let replicas = connect(program, &url, &history).await;
-            timeout(PROGRAM_LIMIT, execute(program, &replicas)).await
-        })
+        let turn = has_real_clock.then(|| CONNECTING.lock());
+        let replicas = runtime.block_on(connect(program, &url, &history));
+        drop(turn);
+        runtime.block_on(async move { timeout(PROGRAM_LIMIT, execute(program, &replicas)).await })
     }));
     drop(runtime);
     let mut history = std::mem::take(&mut *history.lock().unwrap_or_else(PoisonError::into_inner));
