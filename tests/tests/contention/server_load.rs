@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::LockRequest;
-use lock_tests::{Fixture, RedisServer};
+use lock_tests::{Fixture, RedisServer, TIMEOUT, eventually};
 
 use crate::support::{LONG, connect, hold, manager, polling_request, request, start_waiter, until_queued};
 
@@ -69,17 +69,15 @@ async fn scripts_per_acquire_stay_bounded_under_contention() {
 async fn uncontended_call_does_not_use_wait_queue() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
-    // Load the scripts and open the connections.
-    for _ in 0..10 {
-        locks.lock("job").ttl(LONG).run(async {}).await.unwrap();
-    }
-    scripts(&server);
-    for _ in 0..10 {
-        locks.lock("job").ttl(LONG).run(async {}).await.unwrap();
-    }
-    let stats = server.cli(&["INFO", "commandstats"]);
-    assert!(
-        stats.contains("cmdstat_del:") && !stats.contains("cmdstat_z"),
-        "{stats}"
-    );
+    // The first calls load the scripts. And if a busy machine stretches a hold to 100 ms, its
+    // release looks for waiters.
+    eventually("ten calls without the wait queue", TIMEOUT, async || {
+        scripts(&server);
+        for _ in 0..10 {
+            locks.lock("job").ttl(LONG).run(async {}).await.unwrap();
+        }
+        let stats = server.cli(&["INFO", "commandstats"]);
+        stats.contains("cmdstat_del:") && !stats.contains("cmdstat_z")
+    })
+    .await;
 }

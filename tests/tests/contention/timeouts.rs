@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_runtime::LockRequest;
+use lock_runtime::{LockError, LockRequest};
 use lock_tests::{Fixture, SOON, each_backend, spawn, within};
 
 use crate::support::{
@@ -155,8 +155,11 @@ async fn calls_beside_cancelled_ones_get_lock_or_conflict() {
                 let request = fixture.manager().lock(format!("key:{}", number / 5));
                 let call = request.wait(ms([0, 1, 60][fastrand::usize(..3)])).run(async {});
                 let patience = ms(fastrand::u64(..[15, 150][fastrand::usize(..2)]));
-                if let Ok(Err(error)) = tokio::time::timeout(patience, call).await {
-                    assert!(error.is_conflict(), "{error}");
+                tokio::select! {
+                    // After a stall of the machine, `timeout` would still deliver the call's own timeout.
+                    biased;
+                    () = tokio::time::sleep(patience) => {}
+                    result = call => assert!(result.as_ref().err().is_none_or(LockError::is_conflict), "{result:?}"),
                 }
             }
         };

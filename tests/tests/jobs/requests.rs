@@ -36,9 +36,11 @@ async fn requests(proxy: &Proxy) -> usize {
 #[tokio::test]
 async fn idle_worker_sends_few_requests(backend: Backend) {
     let (_server, proxy, proxied, _) = behind_proxy(backend).await;
-    let worker = Shop::new(&proxied).work(&proxied);
-    let requests = requests(&proxy).await;
-    assert!(requests <= 6, "{requests} requests in {WINDOW:?}");
+    let shop = Shop::new(&proxied);
+    let worker = shop.work(&proxied);
+    until_done(&proxied, shop.enqueue_free(1, "first", Action::Succeed).await).await;
+    // On a busy machine, the first window may still have a login.
+    eventually("few requests", TIMEOUT, async || requests(&proxy).await <= 6).await;
     worker.stop().await;
 }
 
