@@ -42,6 +42,21 @@ async fn one_session_renews_leases_after_restart_until_there_is_room() {
 }
 
 #[tokio::test]
+async fn idle_borrower_returns_session_that_calls_use() {
+    let server = PostgresServer::start();
+    let locks = connect(&server.url()).await;
+    renews(&locks, "a").await;
+    server.sql("ALTER ROLE shop CONNECTION LIMIT 2");
+    eventually("a loan", TIMEOUT, async || locks.queue().counts().await.is_ok()).await;
+    server.sql("ALTER ROLE shop CONNECTION LIMIT -1");
+    eventually("a third session", TIMEOUT, async || {
+        renews(&locks, "a").await;
+        server.sql("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'") == "3"
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn calls_jobs_and_notifications_work_on_few_sessions() {
     for limit in [1, 2] {
         let server = PostgresServer::start();

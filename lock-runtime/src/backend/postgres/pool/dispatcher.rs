@@ -209,9 +209,12 @@ impl Dispatcher {
             recovery.lender.take_if(|lender| !is_usable.contains(&Some(*lender)));
         }
         self.queues[index].skip_withdrawn();
-        let waiting = self.queues[index].first().map(|first| first.timeout);
+        // The lender's requests count too, because they are not pipelined until the loan ends.
+        let waiting = [purpose, self.route(purpose)].map(|sender| self.queues[sender as usize].first());
         let timeout = waiting
             .into_iter()
+            .flatten()
+            .map(|first| first.timeout)
             .chain(session.and_then(Session::shortest_timeout))
             .min()?;
         let slow_at = now + Latency::default().stall_timeout(timeout);
