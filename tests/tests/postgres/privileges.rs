@@ -32,6 +32,9 @@ async fn use_lock(locks: &LockManager) {
 async fn each_privilege_is_either_demanded_or_not_needed_for_locks() {
     let (server, url) = limited_role();
     server.sql("CREATE OR REPLACE FUNCTION distributed_lock.release_moves_horizon() RETURNS boolean RETURN true");
+    // Some administrators hide these views.
+    let views = "SELECT ON pg_locks, pg_stat_activity";
+    server.sql(&format!("REVOKE {views} FROM PUBLIC; GRANT {views} TO limited"));
     let of_relations = server.sql(
         "SELECT privilege_type || ' ON ' || oid::regclass FROM pg_class, aclexplode(relacl) WHERE grantee = 'limited'::regrole",
     );
@@ -52,6 +55,7 @@ async fn each_privilege_is_either_demanded_or_not_needed_for_locks() {
     use_lock(&connect(&url).await).await;
     session(&url, r#"CALL distributed_lock.run('[{"do": "sweep"}]')"#).await;
     assert!(demanded.contains(&"UPDATE ON distributed_lock.fence"));
+    assert!(demanded.contains(&"SELECT ON pg_locks"));
     assert!(
         !demanded.iter().any(|privilege| privilege.contains(".job")),
         "{demanded:?}"

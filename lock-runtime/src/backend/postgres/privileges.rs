@@ -22,6 +22,9 @@ const MISSING_GRANTS: &str = "SELECT string_agg(format('GRANT %s TO %I;', missin
             unnest(string_to_array(privileges, ' ')) privilege
         WHERE NOT has_table_privilege(c.oid, privilege) GROUP BY relname, relkind
         UNION ALL
+        SELECT 'SELECT ON pg_catalog.' || name FROM unnest(ARRAY['pg_locks', 'pg_stat_activity']) name
+        WHERE NOT has_table_privilege('pg_catalog.' || name, 'SELECT')
+        UNION ALL
         SELECT DISTINCT 'EXECUTE ON ALL ROUTINES IN SCHEMA distributed_lock' FROM pg_proc p
         WHERE CASE WHEN pronamespace = n.oid AND proname NOT IN ('tie', 'enqueue')
             THEN NOT has_function_privilege(p.oid, 'EXECUTE') END
