@@ -188,6 +188,14 @@ async fn queue_that_was_emptied_by_hand_counts_as_empty() {
         .await
         .unwrap();
     let queue = locks.queue();
+    // New dead letters may come before anybody counts.
+    database.sql(&dead_letters());
+    assert_eq!(queue.counts().await.unwrap().dead, ROWS);
+    database.sql("TRUNCATE distributed_lock.job");
+    // A real worker would also count, for its metrics.
+    database.sql(r#"SELECT distributed_lock.apply('[{"do": "lease", "namespace": "lock:", "tokens": []}]')"#);
+    database.sql(&format!("{} LIMIT 1", dead_letters()));
+    assert_eq!(queue.counts().await.unwrap().dead, 1);
     for removal in ["TRUNCATE", "DELETE FROM"] {
         queue.enqueue(remind()).await.unwrap();
         queue.enqueue(remind()).delay(LONG).await.unwrap();

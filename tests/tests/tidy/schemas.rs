@@ -22,6 +22,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (26, "eed23229ed9d2873"),
     (27, "2f5e351d73dac648"),
     (28, "7463ab320414c622"),
+    (29, "ccae5929da52e274"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

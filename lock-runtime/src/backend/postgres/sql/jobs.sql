@@ -74,6 +74,8 @@ BEGIN
     UPDATE namespace SET jobs = 0, scheduled = 0 WHERE name = queue AND 0 = ALL (
       SELECT count_state(queue, state, 1) FROM unnest('{scheduled,waiting,running,unsupported}'::text[]) state);
   END IF;
+  DELETE FROM expiring_value WHERE kind = 'dead jobs' AND key = queue
+    AND CASE WHEN value <> '0' THEN count_state(queue, 'dead', 1) = 0 END;
 END $$;
 
 -- Returns the position of the group's first scheduled job behind `after` whose time has come.
