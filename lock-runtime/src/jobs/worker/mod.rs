@@ -185,7 +185,7 @@ impl Worker {
     /// On PostgreSQL with notifications, this is how often the whole fleet looks. Two workers keep
     /// the shortest interval, and the others poll about every 5 s. If both are killed or frozen
     /// within two intervals and a few seconds, a job may wait for those 5 s, or for the interval if
-    /// that is longer.
+    /// that is longer. So may a job whose notification is lost while both have no free slot.
     ///
     /// ```
     /// use std::time::Duration;
