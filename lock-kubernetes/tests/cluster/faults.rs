@@ -206,8 +206,17 @@ async fn contended_lock_has_one_holder_and_dropped_call_releases_it() {
         .await;
     let (locks, other) = (manager(store, "web-1"), namespace.manager("web-2").await);
 
-    let calls = join_all((0..100).map(|_| locks.lock("crowded").try_acquire())).await;
-    assert_eq!(calls.iter().filter(|call| call.as_ref().unwrap().is_some()).count(), 1);
+    // On a busy machine, the first round can time out in its hundred TLS handshakes.
+    let mut round = 0;
+    eventually("a round in which all calls get a reply", API_TIMEOUT, async || {
+        round += 1;
+        let calls = join_all((0..100).map(|_| locks.lock(format!("crowded-{round}")).try_acquire())).await;
+        let holders = calls.iter().flatten().flatten().count();
+        let is_answered = calls.iter().all(Result::is_ok);
+        assert!(holders == 1 || (holders == 0 && !is_answered), "{holders} holders");
+        is_answered
+    })
+    .await;
 
     // The ttl is far longer than the wait, so only a release lets the other manager in.
     let call = || {
