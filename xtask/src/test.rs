@@ -148,7 +148,10 @@ fn test_runner(shell: &Shell, packages: &[&str]) -> Command {
 }
 
 fn heavy_test_runner(shell: &Shell) -> Command {
-    let mut command = test_runner(shell, WORKSPACE);
+    with_heavy_threads(test_runner(shell, WORKSPACE))
+}
+
+fn with_heavy_threads(mut command: Command) -> Command {
     for variable in ["NEXTEST_TEST_THREADS", "RUST_TEST_THREADS"] {
         if std::env::var_os(variable).is_none() {
             command.env(variable, HEAVY_THREADS);
@@ -262,7 +265,7 @@ pub(crate) fn with_aws_lc(shell: &Shell) -> Result<()> {
 fn backend_suites(shell: &Shell, backend: &str) -> Result<Command> {
     // Some tests in these suites start a specific server, whatever `backend` is.
     packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
-    let mut command = cargo_test(shell, WORKSPACE);
+    let mut command = with_heavy_threads(cargo_test(shell, WORKSPACE));
     command.args(BACKEND_SUITES.iter().flat_map(|suite| ["--test", suite]));
     command.env("LOCK_TESTS_BACKENDS", backend);
     Ok(command)
