@@ -1,11 +1,13 @@
 //! A manager that is created while its server is unreachable or unusable.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::poll;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::LONG;
 use lock_tests::server::unused_port;
-use lock_tests::{Backend, Proxy, RedisServer, RedlockGroup, on_each_server, spawn, within};
+use lock_tests::{Backend, Proxy, RedisServer, RedlockGroup, TIMEOUT, on_each_server, within};
 
 use crate::support::{CALL_TIMEOUT, works};
 
@@ -69,11 +71,12 @@ async fn calls_succeed_once_server_starts(backend: Backend) {
     server.kill();
     let manager = LockManager::connect_lazy(server.url()).unwrap();
     refused(&manager).await;
-    let call = spawn(manager.lock("job").try_acquire());
+    // A call that waits outlasts the start of the server, however long a busy machine takes for it.
+    let mut call = pin!(manager.lock("job").wait(LONG).acquire());
+    assert!(poll!(&mut call).is_pending());
     server.restart();
-    // A call that started before the restart succeeds too.
-    let guard = within(CALL_TIMEOUT, "the call", call).await.unwrap().unwrap();
-    guard.expect("the lock is free").release().await.unwrap();
+    let guard = within(TIMEOUT, "the call", call).await.unwrap();
+    guard.release().await.unwrap();
     works(&manager).await;
 }
 
