@@ -49,8 +49,10 @@ impl Payload {
 
     pub(crate) fn decode(text: &str) -> Result<Self, Undecodable> {
         let broken = |reason: &str| Err(Undecodable::Broken(reason.to_owned()));
-        let payload: Fields = serde_json::from_str(text)
-            .map_err(|error| Undecodable::Broken(format!("the job's payload is not a JSON object: {error}")))?;
+        // serde's error is left out, because it can quote the arguments.
+        let Ok(payload) = serde_json::from_str::<Fields>(text) else {
+            return broken("the job's payload is not a JSON object");
+        };
         match field(&payload, "version") {
             Some(VERSION) => {}
             Some(other) => {
@@ -128,6 +130,7 @@ mod tests {
             Undecodable::Newer(reason) | Undecodable::Broken(reason) => reason,
         };
         assert!(reason("{").contains("not a JSON"));
+        assert!(!reason(r#""secret""#).contains("secret"));
         assert!(reason(r#"{"function": "f"}"#).contains("no `version`"));
         assert!(reason(r#"{"version": 2, "function": "f"}"#).contains("version 2"));
         assert!(reason(r#"{"version": 1}"#).contains("no `function`"));
