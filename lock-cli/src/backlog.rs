@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::JobState::{Due, Retrying, Running, Scheduled, Unsupported};
-use lock_runtime::jobs::{Cancellation, JobState, Queue, Ticket};
+use lock_runtime::jobs::{JobState, Queue, Ticket};
 use lock_runtime::{LockError, admin};
 
 use crate::server::Server;
@@ -16,7 +16,7 @@ const WAITING: [JobState; 4] = [Retrying, Unsupported, Due, Scheduled];
 const CONCURRENT_REQUESTS: usize = 100;
 
 /// The jobs of one namespace that are neither running nor dead. They are listed before the prompt,
-/// so that later jobs are kept.
+/// so that later jobs are kept. A later `coalesce` call that joins a listed job goes with it.
 pub(crate) struct Backlog {
     pub(crate) namespace: String,
     tickets: Vec<Ticket>,
@@ -94,12 +94,7 @@ async fn waiting_jobs(queue: &Queue) -> Result<Vec<Ticket>, LockError> {
 }
 
 async fn cancel_waiting(queue: &Queue, tickets: &[Ticket]) -> Result<usize, LockError> {
-    // `cancel` would also delete a job that has become a dead letter during the prompt.
-    let jobs = try_join_all(tickets.iter().rev().map(|ticket| queue.get(*ticket))).await?;
-    let waiting = jobs.iter().flatten().filter(|job| WAITING.contains(&job.state()));
-    let results = try_join_all(waiting.map(|job| queue.cancel(job.ticket()))).await?;
-    Ok(results
-        .iter()
-        .filter(|result| **result == Cancellation::Cancelled)
-        .count())
+    let requests = tickets.iter().rev().map(|ticket| admin::cancel_waiting(queue, *ticket));
+    let results = try_join_all(requests).await?;
+    Ok(results.into_iter().filter(|is_cancelled| *is_cancelled).count())
 }

@@ -14,7 +14,7 @@ use crate::duration::{millis, system_time};
 use crate::error::LockError;
 use crate::holder::Holder;
 pub use crate::holder::{LongHold, OpenTie};
-use crate::jobs::{Job, Queue};
+use crate::jobs::{Job, Queue, Ticket};
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
@@ -195,6 +195,12 @@ pub async fn announce(queue: &Queue, change: &str) -> Result<(), LockError> {
     let change = format!("{}: {change}", queue.manager.0.context.owner);
     let announced = queue.request(move |store, timeout| store.announce(change.clone(), timeout));
     announced.await
+}
+
+/// Like [`Queue::cancel`], but keeps a dead letter. Returns true if the job is cancelled.
+pub async fn cancel_waiting(queue: &Queue, ticket: Ticket) -> Result<bool, LockError> {
+    let cancelled = queue.request(move |store, timeout| store.cancel_waiting(ticket.0, timeout));
+    cancelled.await
 }
 
 /// Returns the first `limit` unfinished jobs for `key` in execution order, and the total count.

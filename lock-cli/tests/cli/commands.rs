@@ -8,11 +8,13 @@ use lock_runtime::{LockManager, LostReason};
 use lock_test_postgres::TestDatabase;
 use lock_tests::process::{Owned, command};
 use lock_tests::traces::Traces;
-use lock_tests::{RedisServer, RedlockGroup, TIMEOUT, each_topology, eventually, eventually_blocking, spawn, within};
+use lock_tests::{
+    Backend, Proxy, RedisServer, RedlockGroup, TIMEOUT, each_topology, eventually, eventually_blocking, spawn, within,
+};
 use serde_json::Value;
 
 use crate::show::{enqueue, fail_once, remind, scheduled_job};
-use crate::support::{dead_letter, program, run, web_1};
+use crate::support::{dead_letter, program, run, send_mail, web_1, work_until_dead};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn list_shows_holder_and_waiters_on_every_topology() {
@@ -525,6 +527,24 @@ async fn cancel_all_deletes_only_waiting_jobs_that_the_operator_has_seen() {
         for kept in [dead, new] {
             assert!(locks.queue().get(kept).await.unwrap().is_some());
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancel_all_keeps_job_that_dies_before_its_request_arrives() {
+    for backend in [Backend::Redis, Backend::Postgres] {
+        let server = backend.start();
+        let locks = LockManager::connect(&server.url()).await.unwrap();
+        let ticket = locks.queue().enqueue(send_mail(&locks, 1)).await.unwrap();
+        let proxy = Proxy::to(&*server);
+        let prompt = Prompt::start(&proxy.url(), "queue cancel --all");
+        proxy.freeze_before_the(1, "cancel");
+        let answered = tokio::task::spawn_blocking(|| prompt.answer("y"));
+        eventually("the request is on its way", TIMEOUT, async || proxy.is_frozen()).await;
+        work_until_dead(&locks, ticket).await;
+        proxy.thaw();
+        assert_ne!(answered.await.unwrap(), 0);
+        assert_eq!(locks.queue().counts().await.unwrap().dead, 1);
     }
 }
 

@@ -61,7 +61,10 @@ pub(crate) fn lead(request: LockRequest) -> JoinHandle<Result<(), LockError>> {
 }
 
 #[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 1, retry_delay = "10ms", manager = locks)]
-async fn send_mail(#[state] locks: &LockManager, id: u32) -> Result<Outcome<()>, Box<dyn Error + Send + Sync>> {
+pub(crate) async fn send_mail(
+    #[state] locks: &LockManager,
+    id: u32,
+) -> Result<Outcome<()>, Box<dyn Error + Send + Sync>> {
     Err(format!("the mail server refuses {id}").into())
 }
 
@@ -72,6 +75,12 @@ pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
         panic!("the lock is taken");
     };
     guard.release().await.unwrap();
+    work_until_dead(locks, ticket).await;
+    ticket
+}
+
+/// Runs a worker until the job is a dead letter.
+pub(crate) async fn work_until_dead(locks: &LockManager, ticket: Ticket) {
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     eventually("the call is a dead letter", TIMEOUT, async || {
@@ -81,7 +90,6 @@ pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
     .await;
     drop(stop);
     within(TIMEOUT, "the worker's end", worker).await.unwrap().unwrap();
-    ticket
 }
 
 /// Begins a transaction and ties it to `lease`. Returns its connection and its pid.

@@ -23,6 +23,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (27, "2f5e351d73dac648"),
     (28, "7463ab320414c622"),
     (29, "ccae5929da52e274"),
+    (30, "6980bf001271b96f"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

@@ -507,6 +507,10 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// Deletes a job, unless it is running.
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation>;
 
+    /// Deletes a job, unless it is running or dead. Returns true if it is cancelled.
+    #[cfg(feature = "__admin")]
+    fn cancel_waiting(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
+
     /// Cancels a job whose `enqueue` got no reply. If that request arrives later, it is ignored.
     fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 

@@ -108,6 +108,10 @@ pub(super) enum Request<'a> {
     Cancel {
         id: Uuid,
     },
+    #[cfg(feature = "__admin")]
+    CancelWaiting {
+        id: Uuid,
+    },
     Withdraw {
         id: Uuid,
     },

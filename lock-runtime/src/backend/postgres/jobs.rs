@@ -196,6 +196,12 @@ impl JobBackend for PostgresJobBackend {
         })
     }
 
+    #[cfg(feature = "__admin")]
+    fn cancel_waiting(&self, id: Uuid, timeout: Duration) -> Reply<bool> {
+        let reply = self.change(Request::CancelWaiting { id }, timeout);
+        Box::pin(reply.map_ok(|reply: Option<String>| reply.as_deref() == Some("cancelled")))
+    }
+
     fn withdraw(&self, id: Uuid, timeout: Duration) -> Reply<()> {
         Box::pin(self.change(Request::Withdraw { id }, timeout).map_ok(|IgnoredAny| ()))
     }

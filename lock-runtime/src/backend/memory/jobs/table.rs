@@ -291,6 +291,11 @@ impl JobTable {
         self.forget_queue.push_back((until, id));
     }
 
+    #[cfg(feature = "__admin")]
+    pub(super) fn is_dead(&self, id: Uuid) -> bool {
+        matches!(self.phase(id), Some(JobPhase::Dead { .. }))
+    }
+
     pub(super) fn withdraw(&mut self, id: Uuid, now: u64) {
         if self.cancel(id, now) == Cancellation::NotFound && !self.ended.contains_key(&id) {
             self.store_result(id, FindReply::Cancelled, now);

@@ -20,7 +20,7 @@ BEGIN
   WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
   WHEN 'list_group' THEN
     RETURN list_group(group_name(queue, queue || (request->>'key')), (request->'limit')::bigint, clock);
-  WHEN 'cancel', 'withdraw' THEN RETURN cancel_job(request, queue);
+  WHEN 'cancel', 'cancel_waiting', 'withdraw' THEN RETURN cancel_job(request, queue);
   WHEN 'retry' THEN RETURN retry_dead_job(request, clock);
   WHEN 'sweep_dead' THEN RETURN sweep_dead_jobs(request, queue, clock);
   WHEN 'sign_off' THEN PERFORM sign_off(queue, request->>'worker_id', clock);
@@ -175,15 +175,16 @@ BEGIN
   RETURN count_jobs(queue, clock);
 END $$;
 
--- Returns 'running', how the job has ended, or NULL. A withdrawal also stops a late enqueue.
+-- Returns the state of a job that is kept, how the job has ended, or NULL. A withdrawal also stops
+-- a late enqueue.
 CREATE OR REPLACE FUNCTION distributed_lock.cancel_job(request jsonb, queue text)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   j distributed_lock.job := requested_job(request);
   outcome text := outcome_of(request, j);
 BEGIN
-  IF j.state = 'running' THEN
-    RETURN '"running"';
+  IF j.state = 'running' OR j.state = 'dead' AND request->>'do' = 'cancel_waiting' THEN
+    RETURN to_jsonb(j.state);
   ELSIF j.id IS NOT NULL THEN
     outcome := 'cancelled';
     PERFORM end_lease(j, 'ended');

@@ -1,14 +1,17 @@
--- Cancels a job. Returns 1 (cancelled), 2 (running, so not cancelled) or 0 (unknown id).
+-- Cancels a job. Returns 1 (cancelled), 2 (kept) or 0 (unknown id).
 --
--- ARGV[1] is the job's id. ARGV[2] is 1 if the job's enqueue request may still be in flight. An
--- unknown id is then recorded as cancelled, so that the enqueue is ignored when it arrives.
-local id = ARGV[1]
+-- ARGV[1] is the job's id. ARGV[2] is one of:
+-- - 'cancel', which keeps a running job
+-- - 'cancel_waiting', which also keeps a dead job
+-- - 'withdraw', if the job's enqueue request may still be in flight. An unknown id is then recorded
+--   as cancelled, so that the enqueue is ignored when it arrives.
+local id, request = ARGV[1], ARGV[2]
 local record = read(id)
 if not record then
   if is_remembered('c:' .. id) then
     return 1
   end
-  if ARGV[2] == '1' and not is_remembered('d:' .. id) then
+  if request == 'withdraw' and not is_remembered('d:' .. id) then
     local refusal = begin()
     if refusal then
       return refusal
@@ -17,7 +20,7 @@ if not record then
   end
   return 0
 end
-if record.token then
+if record.token or record.cause and request == 'cancel_waiting' then
   return 2
 end
 local refusal = begin()

@@ -265,12 +265,20 @@ impl JobBackend for RedisJobBackend {
     }
 
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation> {
-        let script = self.call(&CANCEL).arg(id.to_string()).arg(u8::from(false));
+        let script = self.call(&CANCEL).arg(id.to_string()).arg("cancel");
         Box::pin(self.request("cancel", script, timeout, reply::cancelled))
     }
 
+    #[cfg(feature = "__admin")]
+    fn cancel_waiting(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, bool> {
+        let script = self.call(&CANCEL).arg(id.to_string()).arg("cancel_waiting");
+        Box::pin(self.request("cancel", script, timeout, |reply| {
+            reply::cancelled(reply).map(|result| result == Cancellation::Cancelled)
+        }))
+    }
+
     fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {
-        let script = self.call(&CANCEL).arg(id.to_string()).arg(u8::from(true));
+        let script = self.call(&CANCEL).arg(id.to_string()).arg("withdraw");
         Box::pin(self.request("cancel", script, timeout, |reply| reply::cancelled(reply).map(drop)))
     }
 
