@@ -251,12 +251,21 @@ async fn change_each(
     change: impl AsyncFn(&str, &Queue) -> Result<u64, LockError>,
 ) -> Result<Exit, CliError> {
     let mut count = 0;
-    for (name, queue) in queues {
-        let changed = change(name, queue).await?;
-        if changed > 0 {
-            admin::announce(queue, &format!("{changed} {done}")).await?;
+    let change_all = async {
+        for (name, queue) in queues {
+            let changed = change(name, queue).await?;
+            count += changed;
+            if changed > 0 {
+                admin::announce(queue, &format!("{changed} {done}")).await?;
+            }
         }
-        count += changed;
+        Ok::<_, LockError>(())
+    };
+    if let Err(error) = change_all.await {
+        if count > 0 {
+            eprintln!("at least {count} {done} before this error");
+        }
+        return Err(error.into());
     }
     report(as_json, &json!({ "jobs": count }), &format!("{count} {done}"))?;
     Ok(if count == 0 { Exit::NothingDone } else { Exit::Success })

@@ -549,6 +549,17 @@ async fn cancel_all_keeps_job_that_dies_before_its_request_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn change_is_reported_if_the_server_fails_afterwards() {
+    let server = RedisServer::start();
+    enqueue(&web_1(&server).await, 1).await;
+    let proxy = Proxy::to(&server);
+    proxy.freeze_before_the(1, "1 deleted");
+    let failed = run(&proxy.url(), &["queue", "cancel", "--all", "--yes"]);
+    assert_eq!(failed.code, 3);
+    assert!(failed.errors.contains("at least 1 deleted"), "{failed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn cancel_all_keeps_running_job_and_says_so() {
     #[lock_runtime::distributed_lock(key = "export", on_conflict = "queue")]
     async fn export() -> Result<(), lock_runtime::LockError> {
