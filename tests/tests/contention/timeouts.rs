@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockRequest};
-use lock_tests::{Fixture, SOON, TIMEOUT, each_backend, eventually, spawn, within};
+use lock_tests::{Fixture, SOON, Stopwatch, TIMEOUT, each_backend, eventually, spawn, within};
 
 use crate::support::{
     LONG, assert_all_acquire, each_hand_off_setting, hold, manager, ms, request, soon, start_waiter, until_cleaned_up,
@@ -45,12 +45,17 @@ async fn thousand_waiters_time_out_punctually_and_leave_no_keys() {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
         let wait = Duration::from_secs(2);
-        // Some waiter always has a request in flight at its deadline. If a busy server answers it
-        // late, the waiters rightly report an outage, so the round is repeated.
-        eventually("all waiters report a conflict", TIMEOUT, async || {
-            let calls = (0..1000).map(async |_| request(&locks).wait(wait).acquire().await.unwrap_err());
-            let errors = within(wait + SOON, "the errors", join_all(calls)).await;
-            errors.iter().all(LockError::is_conflict)
+        let is_punctual_conflict = async |_| {
+            let (begun, stopwatch) = (Instant::now(), Stopwatch::start());
+            let error = request(&locks).wait(wait).acquire().await.unwrap_err();
+            assert!(begun.elapsed() >= wait, "too early: {error:?}");
+            error.is_conflict() && stopwatch.elapsed() <= wait + SECOND
+        };
+        // Some waiter always has a request in flight at its deadline. A busy server can answer it
+        // late, so the round is repeated.
+        eventually("all waiters report a conflict on time", TIMEOUT, async || {
+            let round = join_all((0..1000).map(&is_punctual_conflict));
+            !within(TIMEOUT, "a round", round).await.contains(&false)
         })
         .await;
         // The process leaves the server's wait queue in the background. Until then, a release would

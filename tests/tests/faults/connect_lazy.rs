@@ -7,7 +7,7 @@ use futures_util::poll;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::LONG;
 use lock_tests::server::unused_port;
-use lock_tests::{Backend, Proxy, RedisServer, RedlockGroup, TIMEOUT, on_each_server, within};
+use lock_tests::{Backend, Proxy, RedisServer, RedlockGroup, on_each_server, within};
 
 use crate::support::{CALL_TIMEOUT, works};
 
@@ -75,7 +75,7 @@ async fn calls_succeed_once_server_starts(backend: Backend) {
     let mut call = pin!(manager.lock("job").wait(LONG).acquire());
     assert!(poll!(&mut call).is_pending());
     server.restart();
-    let guard = within(TIMEOUT, "the call", call).await.unwrap();
+    let guard = within(CALL_TIMEOUT, "the call", call).await.unwrap();
     guard.release().await.unwrap();
     works(&manager).await;
 }
