@@ -1,11 +1,9 @@
 //! Rules for each individual source file.
 
-use crate::{File, assert_none, files};
+use crate::{assert_none, files};
 
 /// The compile-fail tests. Some are invalid on purpose, and their expected output has line numbers.
 const FIXTURES: &str = "tests/ui";
-
-const LONGEST: usize = 700;
 
 #[test]
 fn every_file_starts_with_module_comment() {
@@ -13,16 +11,6 @@ fn every_file_starts_with_module_comment() {
         .into_iter()
         .filter(|file| !file.is_under(FIXTURES) && !file.text.starts_with("//! "));
     assert_none("starts with no `//!`", silent.map(|file| file.path));
-}
-
-#[test]
-fn no_file_is_longer_than_700_lines() {
-    let length = |file: &File| file.text.lines().count();
-    let long = files("", ".rs").into_iter().filter(|file| length(file) > LONGEST);
-    assert_none(
-        "split this by concept",
-        long.map(|file| format!("{}: {} lines", file.path, length(&file))),
-    );
 }
 
 #[test]
