@@ -66,11 +66,12 @@ fn split_baseline(arguments: &[OsString]) -> Result<(Option<&str>, Vec<&OsString
     Ok((revision, others))
 }
 
-/// Builds the chaos tests of the workspace at `root`, and returns their program.
+/// Builds the chaos tests of the workspace at `root`, and returns their program. The profile is
+/// optimized, and keeps the runtime's assertions.
 fn build_chaos(shell: &Shell, root: &Path, target: &Path) -> Result<PathBuf> {
-    let mut command = shell.cargo(["build", "--release", "--package", "lock-chaos"]);
+    let mut command = shell.cargo(["build", "--profile", "simulation", "--package", "lock-chaos"]);
     shell.run(command.current_dir(root).env("CARGO_TARGET_DIR", target))?;
-    Ok(target.join("release/lock-chaos"))
+    Ok(target.join("simulation/lock-chaos"))
 }
 
 /// Runs the payment service of the example `accounts` against clients that hang up.
