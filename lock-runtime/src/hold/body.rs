@@ -1,24 +1,42 @@
 //! [`Body`]: polls a body while all leases of its call are valid.
+//!
+//! ```text
+//! Starting ──► Running ──── the body returns ─────────────────────────────────► Finished
+//!                 │                                                                ▲
+//!                 │ a lease is lost                  a commit has succeeded, and   │
+//!                 ▼                                  one last poll ends the body   │
+//!              Stopping ─── its commits have ended, ───────────────────────────────┤
+//!                           or 5 s have passed                         otherwise   ▼
+//!                                                                                 Lost
+//! ```
+//!
+//! A body that has blocked its thread can return after a loss. It is then `Lost` too, unless a
+//! commit has succeeded meanwhile. With [`OnLost::Continue`], a body only goes to `Finished`.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_util::future::{FutureExt, OptionFuture, join};
 use tokio::task::unconstrained;
 
+use super::commits::Count;
 use super::compensation::Compensation;
 use super::{Hold, Stage, ambient};
 use crate::backend::BoxFuture;
+use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
-use crate::lease::commits::Commits;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
 use crate::options::{CallOptions, OnLost, Role};
 use crate::shield::scope::ShieldToken;
+
+/// How long a call waits for its running commits after its first loss.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A call that has all of its locks, with everything that exists once for its body.
 ///
@@ -28,7 +46,7 @@ pub(crate) struct Body {
     hold: Hold,
     state: BodyState,
     /// How many successful commits the body has had the chance to see.
-    commits_seen: u32,
+    commits_seen: u64,
     compensation: Option<Box<Compensation>>,
     /// Keeps an enclosing `shield` running until the call has ended, with its compensation.
     _shield: Option<ShieldToken>,
@@ -37,20 +55,28 @@ pub(crate) struct Body {
 enum BodyState {
     /// The leases were just checked, so the first poll need not do that.
     Starting,
-    /// A lease stores only its owner's waker, so this future watches the re-entered ones.
-    Running(Option<BoxFuture<'static, ()>>),
-    /// A lease is lost, and the body is suspended until this future has awaited its commits.
-    Committing(BoxFuture<'static, ()>),
+    Running {
+        /// A lease stores only its owner's waker, so this future watches the re-entered ones.
+        next_end: Option<BoxFuture<'static, ()>>,
+    },
+    /// The body is neither polled nor dropped until `commits` has ended.
+    Stopping {
+        loss: Loss,
+        commits: OptionFuture<BoxFuture<'static, ()>>,
+    },
     /// The body has returned, and its output stands.
     Finished,
     Lost(Loss),
 }
 
+/// The first lease that the call has lost.
 #[derive(Clone, Copy)]
 struct Loss {
     /// The position of the lease in the hold.
     index: usize,
     reason: LostReason,
+    /// When the call noticed the loss, by the clock of that lease.
+    noticed_at: BootInstant,
 }
 
 /// A body that stores its output elsewhere, so that the code which polls it is compiled only once.
@@ -98,11 +124,11 @@ impl Body {
         // A shield does not protect a lease that was acquired outside it.
         let shield_token = (main.is_some() || compensation.is_some()).then(shield_token).flatten();
         if compensation.is_some() {
-            hold.handles.iter_mut().for_each(LeaseHandle::delay_shutdown);
+            hold.delay_shutdown();
         }
         hold.stage = Stage::Body { on_lost, shield };
         Ok(Self {
-            commits_seen: commits(&hold).map(Commits::successes).fold(0, u32::wrapping_add),
+            commits_seen: 0,
             hold,
             state: BodyState::Starting,
             compensation,
@@ -131,106 +157,148 @@ impl Body {
     }
 
     /// Performs one poll of [`run`](Self::run). Returns true if the body's output stands.
-    pub(crate) fn poll(&mut self, future: AnyBody<'_>, context: &mut Context<'_>) -> Poll<bool> {
-        let lost = ready!(self.poll_until_lost(future, context));
-        // User code may keep a clone of a `Lease`, whose waker would keep this task's memory.
-        self.hold
-            .own_leases()
-            .for_each(|lease| drop(lease.inner().body_waker.take()));
-        self.state = lost.map_or(BodyState::Finished, BodyState::Lost);
-        if lost.is_none() {
-            self.dismiss_compensation();
-        }
-        Poll::Ready(lost.is_none())
-    }
-
-    fn poll_until_lost(&mut self, mut future: AnyBody<'_>, context: &mut Context<'_>) -> Poll<Option<Loss>> {
-        let aborts = self.hold.drops_body_when_lost();
+    pub(crate) fn poll(&mut self, mut future: AnyBody<'_>, context: &mut Context<'_>) -> Poll<bool> {
         loop {
-            if let BodyState::Starting = self.state {
-                self.state = BodyState::Running(None);
-            } else if aborts && let Some(loss) = Loss::find(&self.hold) {
-                ready!(self.poll_commits(loss, context));
-                // A sibling that has used up tokio's budget must not make the last poll yield.
-                let last_poll = || pin!(unconstrained(future)).poll(context);
-                let has_finished = self.has_new_commit() && self.hold.enter(0, last_poll).is_ready();
-                return Poll::Ready(Some(loss).filter(|_| !has_finished));
-            }
-            let delivered = commits(&self.hold).try_fold(0, |sum, it| Some(it.delivered()?.wrapping_add(sum)));
-            if self.hold.enter(0, || future.as_mut().poll(context)).is_ready() {
-                // Check again, because a lease may have expired while the body blocked its thread.
-                return Poll::Ready(self.finish().filter(|_| aborts && !self.has_new_commit()));
-            }
-            self.commits_seen = delivered.unwrap_or(self.commits_seen);
-            self.register(context);
-            // Check again, because a loss that happened before `register` has not woken this task.
-            if !aborts || !self.hold.leases().any(LeaseInner::looks_lost) {
-                return Poll::Pending;
-            }
+            let next = match &mut self.state {
+                BodyState::Starting => {
+                    self.state = BodyState::Running { next_end: None };
+                    ready!(self.poll_with_locks(future.as_mut(), context))
+                }
+                BodyState::Running { .. } => match self.stop_if_lost() {
+                    Some(stopping) => stopping,
+                    None => ready!(self.poll_with_locks(future.as_mut(), context)),
+                },
+                BodyState::Stopping { loss, commits } => {
+                    ready!(commits.poll_unpin(context));
+                    let loss = *loss;
+                    self.poll_after_loss(loss, future.as_mut(), context)
+                }
+                BodyState::Finished => {
+                    self.unregister();
+                    self.dismiss_compensation();
+                    return Poll::Ready(true);
+                }
+                BodyState::Lost(_) => {
+                    self.unregister();
+                    return Poll::Ready(false);
+                }
+            };
+            self.state = next;
         }
     }
 
-    /// Tells each lease that the body has finished. Returns the first one that was lost by then.
-    fn finish(&self) -> Option<Loss> {
-        let finish = |(index, lease): (_, &LeaseInner)| {
-            Some(Loss {
-                index,
-                reason: lease.finish()?,
-            })
-        };
-        (0..).zip(self.hold.leases()).map(finish).fold(None, Option::or)
+    /// Polls the body. Returns the next state, or `Pending` if the body is still running.
+    fn poll_with_locks(&mut self, future: AnyBody<'_>, context: &mut Context<'_>) -> Poll<BodyState> {
+        let commits = self.commits();
+        if self.hold.enter(0, || future.poll(context)).is_ready() {
+            return Poll::Ready(self.finish());
+        }
+        // A success may not have reached the body while its commit still counted as running.
+        if commits.running == 0 {
+            self.commits_seen = commits.successes;
+        }
+        self.register(context);
+        // Check again, because a loss that happened before `register` has not woken this task.
+        if self.hold.leases().any(LeaseInner::looks_lost)
+            && let Some(stopping) = self.stop_if_lost()
+        {
+            return Poll::Ready(stopping);
+        }
+        Poll::Pending
     }
 
-    /// Makes the loss of any lease wake this task.
+    /// Returns the next state if the loss of a lease stops the body.
+    fn stop_if_lost(&mut self) -> Option<BodyState> {
+        if !self.hold.drops_body_when_lost() {
+            return None;
+        }
+        let loss = Loss::find(&self.hold)?;
+        let commits = self.wait_for_commits(loss);
+        Some(BodyState::Stopping { loss, commits })
+    }
+
+    /// Polls the body once more if a commit has succeeded, and returns its final state.
+    fn poll_after_loss(&mut self, loss: Loss, future: AnyBody<'_>, context: &mut Context<'_>) -> BodyState {
+        if !self.has_new_commit() {
+            return BodyState::Lost(loss);
+        }
+        // A sibling that has used up tokio's budget must not make the last poll yield.
+        match self.hold.enter(0, || pin!(unconstrained(future)).poll(context)) {
+            Poll::Ready(()) => BodyState::Finished,
+            Poll::Pending => BodyState::Lost(loss),
+        }
+    }
+
+    /// Tells each lease that the body has returned, and returns the body's final state. A lease may
+    /// have expired while the body blocked its thread.
+    fn finish(&self) -> BodyState {
+        let mut first_loss = None;
+        for (index, lease) in self.hold.leases().enumerate() {
+            if let Some(reason) = lease.finish() {
+                first_loss.get_or_insert_with(|| Loss::new(index, lease, reason));
+            }
+        }
+        match first_loss {
+            Some(loss) if self.hold.drops_body_when_lost() && !self.has_new_commit() => BodyState::Lost(loss),
+            _ => BodyState::Finished,
+        }
+    }
+
+    /// Makes the loss of any lease and the end of any commit wake this task.
     fn register(&mut self, context: &mut Context<'_>) {
-        self.hold
-            .own_leases()
-            .for_each(|lease| lease.inner().body_waker.register(context.waker()));
+        for lease in self.hold.own_leases() {
+            lease.inner().body_waker.register(context.waker());
+        }
+        if let Some(commits) = self.hold.commits.get() {
+            commits.register(context.waker());
+        }
         if !self.hold.handles.iter().all(LeaseHandle::is_owner)
-            && let BodyState::Running(watch) = &mut self.state
+            && let BodyState::Running { next_end } = &mut self.state
             && let Some(lease) = self.hold.lease().cloned()
         {
-            let lost = watch.get_or_insert_with(|| Box::pin(async move { lease.next_end().await }));
-            if lost.as_mut().poll(context).is_ready() {
-                *watch = None;
+            let ended = next_end.get_or_insert_with(|| Box::pin(async move { lease.next_end().await }));
+            if ended.as_mut().poll(context).is_ready() {
+                *next_end = None;
             }
         }
+    }
+
+    /// User code may keep a clone of a `Lease`, whose waker would keep this task's memory.
+    fn unregister(&self) {
+        for lease in self.hold.own_leases() {
+            drop(lease.inner().body_waker.take());
+        }
+    }
+
+    fn commits(&self) -> Count {
+        self.hold
+            .commits
+            .get()
+            .map(|commits| commits.count())
+            .unwrap_or_default()
     }
 
     /// Returns true if a tied transaction has committed since the last poll that left the body
     /// pending.
     fn has_new_commit(&self) -> bool {
-        commits(&self.hold).map(Commits::successes).fold(0, u32::wrapping_add) != self.commits_seen
+        self.commits().successes > self.commits_seen
     }
 
-    fn poll_commits(&mut self, loss: Loss, context: &mut Context<'_>) -> Poll<()> {
-        if let BodyState::Running(_) = self.state
-            && let Some(commits) = self.wait_for_commits(loss)
-        {
-            self.state = BodyState::Committing(commits);
+    /// Returns a future that waits for the running commits, if there are any. After a timeout, they
+    /// continue in the background.
+    fn wait_for_commits(&mut self, loss: Loss) -> OptionFuture<BoxFuture<'static, ()>> {
+        if self.commits().running == 0 {
+            return None.into();
         }
-        match &mut self.state {
-            BodyState::Committing(commits) => commits.as_mut().poll(context),
-            _ => Poll::Ready(()),
-        }
-    }
-
-    /// Returns a future that waits for the running commits, or `None` if there are none. After a
-    /// timeout, the commits continue in the background.
-    fn wait_for_commits(&mut self, loss: Loss) -> Option<BoxFuture<'static, ()>> {
-        let running: Vec<_> = commits(&self.hold).filter_map(Commits::running).collect();
-        if running.is_empty() {
-            return None;
-        }
-        self.hold.handles.iter_mut().for_each(LeaseHandle::delay_shutdown);
-        let lost = &self.hold.handles[loss.index];
-        let (background, now) = (Arc::clone(lost.background()), lost.inner().clock.now());
-        let deadline = Some(lost.inner().commits_or_init().deadline(now)).filter(|deadline| now < *deadline)?;
-        Some(Box::pin(async move {
-            for commits in running {
-                drop(background.timeout_at(deadline, unconstrained(commits.wait())).await);
-            }
-        }))
+        self.hold.delay_shutdown();
+        let commits = Arc::clone(self.hold.commits_or_init());
+        let background = Arc::clone(self.hold.handles[loss.index].background());
+        let deadline = loss.noticed_at.plus(COMMIT_TIMEOUT);
+        let wait = async move {
+            let ended = poll_fn(|context| commits.poll_ended(context));
+            drop(background.timeout_at(deadline, ended).await);
+        };
+        Some(wait.boxed()).into()
     }
 
     /// Releases the locks. Call this after the body's future has been dropped.
@@ -239,7 +307,7 @@ impl Body {
             return self.hold.release(None);
         };
         // The body's last poll may have started a commit.
-        let commits = OptionFuture::from(self.wait_for_commits(loss));
+        let commits = self.wait_for_commits(loss);
         let release = self.hold.release(Some(loss.reason));
         Some(join(release, commits).map(drop).boxed()).into()
     }
@@ -294,7 +362,7 @@ impl Drop for Body {
         if let Some(compensation) = &self.compensation {
             compensation.report_drop();
         }
-        if matches!(self.state, BodyState::Running(_) | BodyState::Committing(_))
+        if matches!(self.state, BodyState::Running { .. } | BodyState::Stopping { .. })
             && !std::thread::panicking()
             && let Some(lease) = Lease::main_of(self.hold.own_leases()).cloned()
         {
@@ -314,19 +382,26 @@ impl Drop for Body {
 }
 
 impl Loss {
+    fn new(index: usize, lease: &LeaseInner, reason: LostReason) -> Self {
+        let noticed_at = lease.clock.now();
+        Self {
+            index,
+            reason,
+            noticed_at,
+        }
+    }
+
+    /// Returns the loss of the topmost lease that is lost.
     fn find(hold: &Hold) -> Option<Self> {
-        (0..).zip(hold.leases()).find_map(|(index, lease)| {
-            let reason = lease.visible_state().loss()?;
-            Some(Self { index, reason })
-        })
+        for (index, lease) in hold.leases().enumerate() {
+            if let Some(reason) = lease.visible_state().loss() {
+                return Some(Self::new(index, lease, reason));
+            }
+        }
+        None
     }
 
     fn error(self, hold: &Hold) -> LockError {
         hold.handles[self.index].inner().lost_error(self.reason)
     }
-}
-
-/// A commit is recorded in each lease of its call, because an enclosing body may share one of them.
-fn commits(hold: &Hold) -> impl Iterator<Item = &Commits> {
-    hold.leases().filter_map(LeaseInner::commits)
 }

@@ -4,17 +4,19 @@
 pub(crate) mod ambient;
 pub(crate) mod blocking;
 pub(crate) mod body;
+pub(crate) mod commits;
 mod compensation;
 pub(crate) mod nesting;
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use futures_util::future::{FutureExt, OptionFuture, select_all};
 use tokio::task::unconstrained;
 
+use self::commits::Commits;
 use crate::backend::BoxFuture;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
@@ -24,13 +26,15 @@ use crate::options::{Caller, OnLost, Role};
 use crate::shield::scope::Scope;
 
 /// The leases of one call. Dropping it releases them from the bottom up. A clone keeps them held.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(crate) struct Hold {
     /// From the top attribute down.
     handles: Vec<LeaseHandle>,
     /// All of them as one lease. `None` if there are none.
     lease: Option<Lease>,
     stage: Stage,
+    /// Allocated on first use, because most calls tie no transaction.
+    commits: OnceLock<Arc<Commits>>,
 }
 
 #[derive(Clone, Default)]
@@ -51,6 +55,19 @@ impl From<LeaseHandle> for Hold {
             lease: Some(handle.lease().clone()),
             handles: vec![handle],
             stage: Stage::Acquiring,
+            commits: OnceLock::new(),
+        }
+    }
+}
+
+impl Clone for Hold {
+    fn clone(&self) -> Self {
+        Self {
+            handles: self.handles.clone(),
+            lease: self.lease.clone(),
+            stage: self.stage.clone(),
+            // A commit that is made under the clone counts for the same call.
+            commits: OnceLock::from(Arc::clone(self.commits_or_init())),
         }
     }
 }
@@ -79,6 +96,23 @@ impl Hold {
             .iter()
             .filter(|handle| handle.is_owner())
             .map(LeaseHandle::lease)
+    }
+
+    #[cfg(feature = "__sqlx")]
+    fn shares_lease_with(&self, other: &Self) -> bool {
+        let is_shared = |own: &LeaseHandle| other.handles.iter().any(|handle| handle.lease().is(own.lease()));
+        self.handles.iter().any(is_shared)
+    }
+
+    /// Makes the shutdown of each lease's manager wait until the hold is dropped.
+    fn delay_shutdown(&mut self) {
+        for handle in &mut self.handles {
+            handle.delay_shutdown();
+        }
+    }
+
+    fn commits_or_init(&self) -> &Arc<Commits> {
+        self.commits.get_or_init(Arc::default)
     }
 
     fn drops_body_when_lost(&self) -> bool {

@@ -2,7 +2,6 @@
 //! the states of a lease, [`renewal`] renews a lease, and [`release`] releases it.
 
 pub(crate) mod active_leases;
-pub(crate) mod commits;
 pub(crate) mod handle;
 pub(crate) mod release;
 pub(crate) mod releases_in_flight;

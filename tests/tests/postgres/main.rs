@@ -8,6 +8,7 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
+mod commits;
 mod connecting;
 mod copies;
 mod full_server;

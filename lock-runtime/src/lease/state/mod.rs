@@ -23,7 +23,6 @@ use crate::context::warnings::Warning;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::Key;
-use crate::lease::commits::Commits;
 use crate::options::LeaseOptions;
 use crate::shield::scope::ShieldToken;
 use crate::sync::Mutex;
@@ -91,7 +90,6 @@ struct Signals {
     ended: Notify,
     /// Updated after each renewal, and when the lease ends. Holds the error if the renewal failed.
     renewals: watch::Sender<Option<String>>,
-    commits: Commits,
 }
 
 /// How far [`LeaseInner::stop`] has got.
@@ -431,15 +429,6 @@ impl LeaseInner {
 
     pub(crate) fn is_tied(&self) -> bool {
         self.progress.lock().ties > 0
-    }
-
-    pub(crate) fn commits_or_init(&self) -> &Commits {
-        &self.signals().commits
-    }
-
-    /// Allocates nothing, so it may return `None` if no commit was ever registered.
-    pub(crate) fn commits(&self) -> Option<&Commits> {
-        Some(&self.signals.get()?.commits)
     }
 
     pub(crate) fn mark_lost(&self, reason: LostReason) {

@@ -15,9 +15,9 @@ use tracing::Instrument;
 use super::sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction};
 use crate::backend::BoxFuture;
 use crate::error::LockError;
+use crate::hold::commits::CommitOwners;
 #[cfg(feature = "queue")]
 use crate::jobs::{Enqueue, IntoJob, PreparedJob};
-use crate::lease::state::LeaseInner;
 use crate::transaction::tie::Tie;
 
 /// The SQLSTATE codes for a missing schema and a missing function.
@@ -70,6 +70,8 @@ const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 pub struct TiedTransaction {
     transaction: Transaction<'static, Postgres>,
     tie: Tie,
+    /// The calls in which the tie was made.
+    owners: CommitOwners,
 }
 
 impl TiedTransaction {
@@ -98,6 +100,7 @@ impl TiedTransaction {
     /// - [`LockError::Unsupported`] if the locks are not in PostgreSQL.
     pub async fn begin(pool: &PgPool) -> Result<Self, Error> {
         let tie = Tie::current().map_err(ours)?;
+        let owners = CommitOwners::here();
         let connection = pool.acquire().await?;
         // Send the tie before `BEGIN`. Statements in one message share an implicit transaction,
         // which `BEGIN` then keeps open. If the tie fails, no aborted transaction is left for sqlx
@@ -108,7 +111,11 @@ impl TiedTransaction {
         #[allow(clippy::useless_conversion, reason = "sqlx 0.8 needs it")]
         let begin = Transaction::begin(connection, Some(sql.into()));
         match FinishOnDrop::new(begin).await {
-            Ok(transaction) => Ok(Self { transaction, tie }),
+            Ok(transaction) => Ok(Self {
+                transaction,
+                tie,
+                owners,
+            }),
             Err(error) => Err(explain(error, &tie).await),
         }
     }
@@ -129,8 +136,13 @@ impl TiedTransaction {
     /// As for [`begin`](Self::begin). The transaction is then rolled back.
     pub async fn tie(mut transaction: Transaction<'static, Postgres>) -> Result<Self, Error> {
         let tie = Tie::current().map_err(ours)?;
+        let owners = CommitOwners::here();
         match execute(&mut transaction, bind(Tie::SQL, tie.value())).await {
-            Ok(()) => Ok(Self { transaction, tie }),
+            Ok(()) => Ok(Self {
+                transaction,
+                tie,
+                owners,
+            }),
             Err(error) => Err(explain(error, &tie).await),
         }
     }
@@ -245,28 +257,34 @@ impl TiedTransaction {
 
     /// Runs the statement `last` and commits, in one round trip.
     async fn finish(self, last: String, result: Option<Box<RawValue>>) -> Result<(), Error> {
-        let Self { mut transaction, tie } = self;
-        // The loss of any lease must wait for this commit, also of one that is not tied.
-        let begin = |lease: &LeaseInner| (lease.commits_or_init().begin(), lease.context.tasks.token());
-        let tokens: Vec<_> = tie.lease.inners().map(begin).collect();
+        let Self {
+            mut transaction,
+            tie,
+            mut owners,
+        } = self;
+        // The transaction may have been passed to another call, which now awaits the outcome.
+        owners.merge(CommitOwners::here());
+        let running = owners.begin_commit();
+        // The shutdown of any of the call's managers waits, also of one whose lease is not tied.
+        let shutdowns: Vec<_> = tie.lease.inners().map(|lease| lease.context.tasks.token()).collect();
         let (reply, outcome) = oneshot::channel();
         let commit = async move {
             let outcome = execute(&mut transaction, last + "; COMMIT AND CHAIN").await;
             if outcome.is_ok() {
-                if let Some((value, (_, pending))) = result.zip(tie.pending_result()) {
+                if let (Some(value), Some((_, pending))) = (result, tie.pending_result()) {
                     pending.committed.get_or_init(|| value);
                 }
-                tie.leases().for_each(|lease| lease.inner().end_tie());
-                tie.lease.inners().for_each(|lease| lease.commits_or_init().succeed());
+                for lease in tie.leases() {
+                    lease.inner().end_tie();
+                }
+                running.record_success();
                 // sqlx expects an open transaction, so `AND CHAIN` has begun an empty one. Commit
                 // it, because a drop would show up as a rollback in the server's statistics.
                 spawn(transaction.commit());
             }
             drop(reply.send(outcome));
-            drop(tokens);
-            // Poll the body even if it no longer awaits this commit. Otherwise the success would
-            // excuse a poll after a much later loss.
-            tie.lease.inners().for_each(|lease| lease.body_waker.wake());
+            drop(running);
+            drop(shutdowns);
         };
         // Commit in a task, so that the reply is read even if the caller is dropped or not polled.
         match Handle::try_current() {
