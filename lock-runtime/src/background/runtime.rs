@@ -79,21 +79,17 @@ impl BackgroundRuntime {
     /// As cancel safe as `future`.
     pub(crate) async fn timeout_at<F: Future>(&self, limit: BootInstant, future: F) -> Result<F::Output, Elapsed> {
         let mut future = pin!(future);
-        let mut alarm = Alarm {
-            runtime: self,
-            key: None,
-        };
-        let mut waker: Option<Waker> = None;
+        let mut alarm: Option<(Alarm, Waker)> = None;
         poll_fn(|context| {
             if let Poll::Ready(output) = future.as_mut().poll(context) {
                 return Poll::Ready(Ok(output));
             }
-            if !waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
-                waker = Some(context.waker().clone());
-                alarm.set(limit, context.waker());
+            let waker = context.waker();
+            if !alarm.as_ref().is_some_and(|(_, known)| known.will_wake(waker)) {
+                alarm = Some((self.alarm(limit, waker.clone()), waker.clone()));
             }
             // Check `is_stopped` only after setting the alarm above. `stop` wakes only the alarms
-            // that are already set, so a `stop` between an earlier check and `alarm.set` would
+            // that are already set, so a `stop` between an earlier check and the new alarm would
             // never wake this future.
             if self.clock.now() >= limit || self.is_stopped() {
                 return Poll::Ready(Err(Elapsed));
@@ -101,6 +97,17 @@ impl BackgroundRuntime {
             Poll::Pending
         })
         .await
+    }
+
+    /// Wakes `waker` at the time `at`, or when the runtime is stopped, unless the alarm is dropped
+    /// first.
+    pub(crate) fn alarm(&self, at: BootInstant, waker: Waker) -> Alarm {
+        let (key, starts_driver) = self.wakers.insert(at, |_| waker);
+        if starts_driver {
+            self.spawn(wake_tasks(Arc::clone(&self.wakers), self.clock));
+        }
+        let wakers = Arc::clone(&self.wakers);
+        Alarm { wakers, key }
     }
 
     /// Sleeps for `time`, or until the runtime is stopped. Works on every executor.
@@ -156,31 +163,15 @@ async fn wake_tasks(wakers: Arc<Timer<Waker>>, clock: Clock) {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Elapsed;
 
-/// Wakes a task at a given time, unless the alarm is dropped first.
-struct Alarm<'a> {
-    runtime: &'a BackgroundRuntime,
-    key: Option<TimerKey>,
+/// A planned wake-up. Dropping this cancels it.
+pub(crate) struct Alarm {
+    wakers: Arc<Timer<Waker>>,
+    key: TimerKey,
 }
 
-impl Alarm<'_> {
-    fn set(&mut self, at: BootInstant, waker: &Waker) {
-        let wakers = &self.runtime.wakers;
-        if let Some(key) = self.key {
-            return drop(wakers.replace(key, at, waker.clone()));
-        }
-        let (key, starts_driver) = wakers.insert(at, |_| waker.clone());
-        self.key = Some(key);
-        if starts_driver {
-            self.runtime.spawn(wake_tasks(Arc::clone(wakers), self.runtime.clock));
-        }
-    }
-}
-
-impl Drop for Alarm<'_> {
+impl Drop for Alarm {
     fn drop(&mut self) {
-        if let Some(key) = self.key {
-            drop(self.runtime.wakers.remove(key));
-        }
+        drop(self.wakers.remove(self.key));
     }
 }
 

@@ -102,16 +102,6 @@ impl<T: Clone> Timer<T> {
         }
     }
 
-    /// Replaces an entry's value and reschedules it. Returns the old value instead of dropping it
-    /// under the timer's mutex, because its destructor may lock that mutex.
-    #[must_use]
-    pub(crate) fn replace(&self, key: TimerKey, at: BootInstant, value: T) -> Option<T> {
-        let mut state = self.state.lock();
-        let former = std::mem::replace(&mut state.move_to(key, at)?.value, value);
-        self.wake_if_earlier(&mut state, at);
-        Some(former)
-    }
-
     /// Removes an entry. Returns its value instead of dropping it under the timer's mutex, because
     /// its destructor may lock that mutex.
     #[must_use]
@@ -288,7 +278,6 @@ mod tests {
         assert_eq!(timer.remove(removed), Some(1));
         let next = insert(&timer, 2).0;
         timer.update([(removed, at(0))]);
-        assert_eq!(timer.replace(removed, at(0), 9), None);
         assert_eq!(timer.remove(removed), None);
         assert_eq!(timer.next_wake(at(1)), at(2));
         assert_eq!(timer.remove(next), Some(2));
@@ -315,8 +304,8 @@ mod tests {
         assert!(timer.take_due(at(1)).is_empty());
         assert_eq!(timer.next_wake(at(1)), BootInstant::NEVER);
         assert_eq!(timer.values(), [1]);
-        assert_eq!(timer.replace(key, at(1), 5), Some(1));
-        assert_eq!(timer.take_due(at(1)), [5]);
+        timer.update([(key, at(1))]);
+        assert_eq!(timer.take_due(at(1)), [1]);
     }
 
     #[test]

@@ -24,6 +24,7 @@ use tokio::task::unconstrained;
 
 use super::commits::Count;
 use super::compensation::Compensation;
+use super::watch::Activity;
 use super::{Hold, Stage, ambient};
 use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
@@ -101,31 +102,27 @@ impl Body {
         if let Some(loss) = Loss::find(&hold) {
             return Err(loss.error(&hold));
         }
-        let (on_lost, shield) = (options.on_lost, ambient::shield());
-        // The library cancels the bodies of leaders, schedules and jobs on purpose.
-        let shield_token = || {
-            shield
-                .as_ref()
-                .filter(|_| options.role == Role::Call)
-                .map(ShieldToken::new)
+        let on_lost = options.on_lost;
+        let shield = ambient::shield();
+        let shield_token = || match options.role {
+            Role::Call => shield.as_ref().map(ShieldToken::new),
+            // The library cancels the bodies of leaders, schedules and jobs on purpose.
+            _ => None,
         };
-        let mut may_run_long = false;
-        for lease in hold.own_leases().map(Lease::inner) {
-            lease.begin_use(shield_token());
-            may_run_long |= lease.options.max_hold.is_some() || lease.options.role == Role::Leader;
+        for lease in hold.own_leases() {
+            lease.inner().begin_use(shield_token());
         }
-        let main = Lease::main_of(hold.own_leases()).map(Lease::inner);
-        if let Some(lease) = main.filter(|_| !may_run_long) {
-            lease.watch_for_long_body(lease.clock.now());
-        }
-        let compensated = hold.lease().filter(|_| on_lost == OnLost::Compensate);
-        let compensation =
-            compensated.map(|lease| Box::new(Compensation::new(lease, options.site.function, options.role)));
-        // A shield does not protect a lease that was acquired outside it.
-        let shield_token = (main.is_some() || compensation.is_some()).then(shield_token).flatten();
-        if compensation.is_some() {
+        hold.watch(Activity::Running);
+        let mut compensation = None;
+        if on_lost == OnLost::Compensate
+            && let Some(lease) = hold.lease()
+        {
+            compensation = Some(Box::new(Compensation::new(lease, options.site.function, options.role)));
             hold.delay_shutdown();
         }
+        // A shield does not protect a lease that was acquired outside it.
+        let is_protected = hold.own_leases().next().is_some() || compensation.is_some();
+        let shield_token = if is_protected { shield_token() } else { None };
         hold.stage = Stage::Body { on_lost, shield };
         Ok(Self {
             commits_seen: 0,

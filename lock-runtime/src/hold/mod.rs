@@ -7,6 +7,7 @@ pub(crate) mod body;
 pub(crate) mod commits;
 mod compensation;
 pub(crate) mod nesting;
+mod watch;
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -17,13 +18,16 @@ use futures_util::future::{FutureExt, OptionFuture, select_all};
 use tokio::task::unconstrained;
 
 use self::commits::Commits;
+use self::watch::Activity;
 use crate::backend::BoxFuture;
+use crate::background::runtime::Elapsed;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
 use crate::options::{Caller, OnLost, Role};
 use crate::shield::scope::Scope;
+use crate::telemetry::stuck::LONG_WAIT;
 
 /// The leases of one call. Dropping it releases them from the bottom up. A clone keeps them held.
 #[derive(Default)]
@@ -121,19 +125,37 @@ impl Hold {
 
     /// Waits for the next lock. The locks of the hold surround `acquire`, so they count for
     /// re-entry and for deadlocks. The wait ends early if the call cannot keep one of them.
-    ///
-    /// The hold must not be empty.
     pub(crate) async fn wait_for<F: Future>(&mut self, acquire: F) -> Result<F::Output, LockError> {
+        let Some(top) = self.handles.first() else {
+            return Ok(acquire.await);
+        };
+        let background = Arc::clone(top.background());
         let interruptions = self
             .handles
             .iter()
             .map(|handle| Box::pin(interruption(handle.lease().clone())));
-        let (mut interrupted, mut acquire) = (unconstrained(select_all(interruptions)), pin!(acquire));
-        poll_fn(|context| match interrupted.poll_unpin(context) {
-            Poll::Ready((error, ..)) => Poll::Ready(Err(error)),
-            Poll::Pending => self.enter(0, || acquire.as_mut().poll(context)).map(Ok),
-        })
-        .await
+        let mut interrupted = unconstrained(select_all(interruptions));
+        let mut acquire = pin!(acquire);
+        // A call that is polled warns of a long wait by itself, and knows which key is at fault. So
+        // it keeps putting off the watch, which is left to warn of a call that is not polled.
+        loop {
+            self.watch(Activity::Waiting);
+            let outcome = poll_fn(|context| match interrupted.poll_unpin(context) {
+                Poll::Ready((error, ..)) => Poll::Ready(Err(error)),
+                Poll::Pending => self.enter(0, || acquire.as_mut().poll(context)).map(Ok),
+            });
+            match background
+                .timeout_at(background.clock.now().plus(LONG_WAIT), outcome)
+                .await
+            {
+                Ok(outcome) => return outcome,
+                Err(Elapsed) if background.is_stopped() => {
+                    let key = self.lease().map(|lease| lease.key().clone());
+                    return Err(LockError::ShutDown { key });
+                }
+                Err(Elapsed) => {}
+            }
+        }
     }
 
     /// Calls `poll` as code that this call surrounds, in the spans of its leases from `first` on.

@@ -161,6 +161,11 @@ impl Lease {
         self.0.parts().unwrap_or(std::slice::from_ref(self))
     }
 
+    /// Returns the parts that the call has acquired itself, and has not re-entered.
+    pub(crate) fn own_parts(&self) -> impl Iterator<Item = &Self> {
+        self.parts().iter().filter(|part| part.0.reentered_as().is_none())
+    }
+
     /// Returns the parts that a transaction can be tied to, from the top down.
     #[cfg(feature = "postgres")]
     pub(crate) fn on_postgres(&self) -> impl DoubleEndedIterator<Item = &Self> {
@@ -189,8 +194,8 @@ impl Lease {
     /// enclosing call's, so it does not count.
     #[cfg(feature = "once")]
     pub(crate) fn pending_result(&self) -> Option<(&Self, &crate::once::record::PendingResult)> {
-        let mut own = self.parts().iter().filter(|part| part.0.reentered_as().is_none());
-        own.find_map(|part| Some((part, &**part.inner().result.get()?)))
+        self.own_parts()
+            .find_map(|part| Some((part, &**part.inner().result.get()?)))
     }
 
     /// Returns the lock's key, without the namespace. For a lease on several locks, returns the

@@ -96,7 +96,6 @@ async fn run_loop(renewals: Renewals) {
         // timeout of its leases.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
-            lease.report_long_body(now);
             if !lease.begin_renewal(now) {
                 timer.update([&lease]);
                 continue;

@@ -61,6 +61,18 @@ impl Telemetry {
         });
     }
 
+    pub(crate) fn abandoned_wait(&self, key: &Key, function: &str) {
+        self.emit(|subscriber| {
+            warn_with_target!(
+                "lock_runtime::long_wait",
+                subscriber.shown(key),
+                function,
+                "a call keeps this lock while it waits for its next one, and has not been polled for minutes; await \
+                 its future or drop it"
+            );
+        });
+    }
+
     pub(crate) fn nested_compensation(&self, key: &Key, function: &str) {
         self.emit(|subscriber| {
             warn_with_target!(

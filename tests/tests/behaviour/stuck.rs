@@ -1,12 +1,13 @@
 //! Warnings about work that may be stuck, or whose compensation cannot run.
 
 use std::future::pending;
+use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock, shield};
 use lock_tests::common::{Count, ms};
-use lock_tests::spawn;
 use lock_tests::traces::Traces;
+use lock_tests::{poll_until, spawn};
 use tokio::time::sleep;
 use tracing::subscriber::set_default;
 
@@ -90,6 +91,81 @@ async fn leader_standby_guard_and_limited_body_do_not_warn() {
     assert_warnings(&traces, "", 0, "");
 }
 
+#[tokio::test(start_paused = true)]
+async fn call_that_is_left_in_its_lower_wait_warns_once() {
+    #[distributed_lock(key = "stock", manager = locks)]
+    #[distributed_lock(key = "courier", on_conflict = "retry", wait = wait, manager = locks)]
+    async fn ship(locks: &LockManager, wait: Duration) -> Result<(), LockError> {
+        Ok(())
+    }
+    // The second call has warned of its long wait before it is left.
+    for (wait, polled_for) in [(ms(5_000), ms(1_000)), (MINUTE * 600, MINUTE * 10)] {
+        let traces = Traces::default();
+        let _subscriber = set_default(traces.clone());
+        let locks = LockManager::in_memory();
+        let _courier = locks.lock("courier").acquire().await.unwrap();
+        let mut call = pin!(ship(&locks, wait));
+        poll_until(&mut call, sleep(polled_for)).await;
+        assert_warnings(&traces, "not been polled", 0, "ship");
+        for time in [MINUTE * 6, MINUTE * 60] {
+            sleep(time).await;
+            assert_warnings(&traces, "not been polled", 1, "ship");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_body_names_lease_that_is_left() {
+    #[distributed_lock(key = "stock", on_lost = "continue", manager = upper)]
+    #[distributed_lock(key = "order", on_lost = "continue", manager = lower)]
+    async fn hang(upper: LockManager, lower: LockManager) -> Result<(), LockError> {
+        pending().await
+    }
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let lower = LockManager::in_memory();
+    spawn(hang(LockManager::in_memory(), lower.clone()));
+    sleep(MINUTE).await;
+    lower.shutdown(Duration::ZERO).await;
+    assert_warnings(&traces, "lock_runtime::long_body", 0, "hang");
+    sleep(MINUTE * 5).await;
+    assert_warnings(&traces, "lock_runtime::long_body", 1, "hang");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unpolled_body_warns_of_lock_that_outlasts_max_hold_of_another() {
+    #[distributed_lock(key = "import", max_hold = "1h", manager = locks)]
+    #[distributed_lock(key = "stock", shared, manager = locks)]
+    async fn import(locks: &LockManager) -> Result<(), LockError> {
+        pending().await
+    }
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let mut call = pin!(import(&locks));
+    poll_until(&mut call, sleep(MINUTE)).await;
+    for (time, bodies) in [(MINUTE * 60, 0), (MINUTE * 5, 1)] {
+        sleep(time).await;
+        assert_warnings(&traces, "lock_runtime::long_body", bodies, "import");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn closure_that_keeps_lock_of_returned_call_warns() {
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let (finish, finished) = std::sync::mpsc::channel::<()>();
+    let body = async { drop(lock_runtime::spawn_blocking(move || finished.recv())) };
+    let locks = LockManager::in_memory();
+    locks.lock("stock").name("render").run(body).await.unwrap();
+    // A paused clock does not advance by itself while a blocking task runs.
+    for _ in 0..360 {
+        tokio::time::advance(ms(1_000)).await;
+    }
+    assert_warnings(&traces, "lock_runtime::long_body", 1, "render");
+    drop(finish);
+}
+
 #[distributed_lock(key = "stock", reentrant, ttl = "2s", renew = false, compensate = undo(undone), manager = locks)]
 async fn reserve(locks: LockManager, undone: Count, work: Duration) -> Result<(), LockError> {
     sleep(work).await;
@@ -143,7 +219,7 @@ async fn nested_compensation_warns_in_schedule() {
     let _subscriber = set_default(traces.clone());
     let locks = LockManager::in_memory();
     let tick = |_| reserve(locks.clone(), Count::default(), ms(1));
-    lock_tests::poll_until(locks.lock("sweep").every(MINUTE, tick), sleep(MINUTE * 3)).await;
+    poll_until(locks.lock("sweep").every(MINUTE, tick), sleep(MINUTE * 3)).await;
     assert_warnings(&traces, "lock_runtime::nested_compensation", 1, "reserve");
 }
 

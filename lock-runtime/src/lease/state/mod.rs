@@ -16,6 +16,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::backend::{AfterRelease, Claim};
 use crate::background::clock::{BootInstant, Clock, nanos};
+use crate::background::runtime::Alarm;
 use crate::background::timer::{Timer, TimerKey};
 use crate::context::ManagerContext;
 use crate::context::outage_log::FailureGuard;
@@ -117,8 +118,6 @@ struct Progress {
     deadline: BootInstant,
     /// When `max_hold` ends, or `NEVER` if it is not set.
     max_end: BootInstant,
-    /// When to warn that the body may hang, or `NEVER`.
-    long_at: BootInstant,
     next_renewal: BootInstant,
     is_renewing: bool,
     /// The number of ties whose transaction may still commit.
@@ -137,6 +136,8 @@ struct Progress {
     /// While this token exists, a future inside `shield(…)` keeps running even if it is cancelled.
     /// The release clears the token.
     shield: Option<ShieldToken>,
+    /// See [`LeaseInner::keep_alarm`].
+    alarm: Option<Alarm>,
 }
 
 impl Progress {
@@ -201,7 +202,6 @@ impl LeaseInner {
             stop: Stop::NotRequested,
             deadline: grant.deadline,
             max_end: max_end.unwrap_or(BootInstant::NEVER),
-            long_at: BootInstant::NEVER,
             next_renewal: grant.next_renewal,
             is_renewing: false,
             ties: 0,
@@ -210,6 +210,7 @@ impl LeaseInner {
             held: Some(context.held_leases.token()),
             unreleased: Some(context.tasks.token()),
             shield: None,
+            alarm: None,
         };
         Self {
             claim: grant.claim,
@@ -359,6 +360,16 @@ impl LeaseInner {
         }
     }
 
+    /// Keeps `alarm` set for as long as the lease is held, in place of any earlier one.
+    pub(crate) fn keep_alarm(&self, alarm: Alarm) {
+        let mut progress = self.progress.lock();
+        if progress.held.is_some() {
+            let earlier = progress.alarm.replace(alarm);
+            drop(progress);
+            drop(earlier);
+        }
+    }
+
     fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Acquire)
     }
@@ -448,8 +459,9 @@ impl LeaseInner {
         };
         progress.failing = None;
         let shield = progress.shield.take();
+        let alarm = progress.alarm.take();
         drop(progress);
-        drop((held, shield));
+        drop((held, shield, alarm));
         self.announce_end();
         self.body_waker.wake();
         // Log last, because the tracing subscriber may be slow.
@@ -510,8 +522,9 @@ impl LeaseInner {
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress.lock();
         let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
+        let alarm = progress.alarm.take();
         drop(progress);
-        drop(tokens);
+        drop((tokens, alarm));
     }
 
     /// Returns the time at which the renewal task must next check this lease.
@@ -525,7 +538,7 @@ impl LeaseInner {
         let end = progress.deadline.min(progress.max_end);
         match state {
             LeaseState::Held if progress.is_renewing => end,
-            LeaseState::Held => progress.next_renewal.min(progress.long_at).min(end),
+            LeaseState::Held => progress.next_renewal.min(end),
             // `held` is still `Some`, which means that the loss has not been reported yet. Return a
             // time in the past, so that the renewal task reports it immediately.
             LeaseState::Lost(_) if progress.held.is_some() => BootInstant::from_nanos(0),

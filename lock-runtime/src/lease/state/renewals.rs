@@ -8,36 +8,9 @@ use super::{LeaseInner, deadline, next_renewal};
 use crate::backend::{BackendErrorKind, BackendResult, Renewed};
 use crate::background::clock::BootInstant;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
-use crate::context::warnings::FunctionWarning;
 use crate::error::LostReason;
-use crate::telemetry::stuck::LONG_BODY;
 
 impl LeaseInner {
-    /// Plans the warning for a body that begins at `now`, in case it hangs.
-    pub(crate) fn watch_for_long_body(&self, now: BootInstant) {
-        let mut progress = self.progress.lock();
-        progress.long_at = now.plus(LONG_BODY);
-        let is_next_event = progress.long_at < progress.next_renewal;
-        drop(progress);
-        if is_next_event {
-            self.reschedule();
-        }
-    }
-
-    /// Warns once if the body has run for very long.
-    pub(crate) fn report_long_body(&self, now: BootInstant) {
-        let mut progress = self.progress.lock();
-        if now < progress.long_at {
-            return;
-        }
-        progress.long_at = BootInstant::NEVER;
-        drop(progress);
-        let (context, function) = (&self.context, self.options.function);
-        if context.warnings.admit_for(FunctionWarning::LongBody, function, now) {
-            self.telemetry.long_body(self.key(), function);
-        }
-    }
-
     /// Starts a renewal if one is due at `now`, or soon after. If this returns true, call
     /// [`end_renewal`](Self::end_renewal) after the request.
     #[must_use]

@@ -1,0 +1,105 @@
+//! Warns of a call that keeps a lock for very long, and may be stuck.
+//!
+//! Such a call may no longer be polled, so the warning comes from the background thread.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Wake, Waker};
+use std::time::Duration;
+
+use super::Hold;
+use crate::context::warnings::FunctionWarning;
+use crate::lease::Lease;
+use crate::options::Role;
+use crate::telemetry::stuck::LONG_BODY;
+
+/// What a call is doing while it keeps its locks.
+#[derive(Clone, Copy)]
+pub(super) enum Activity {
+    /// It waits for the lock of a lower attribute.
+    Waiting,
+    /// It runs its body, and then releases its locks.
+    Running,
+}
+
+impl Hold {
+    /// Starts the watch for `activity`, in place of any earlier one. It ends with the last of the
+    /// call's own leases, which a blocking closure can keep after the call has returned.
+    pub(super) fn watch(&self, activity: Activity) {
+        let (Some(lease), Some(limit)) = (&self.lease, self.time_limit()) else {
+            return;
+        };
+        let watch = Arc::new(Watch {
+            lease: lease.clone(),
+            activity,
+            has_fired: AtomicBool::new(false),
+        });
+        // Each lease gets an alarm from its own manager, because any of them may be the last one.
+        for handle in self.handles.iter().filter(|handle| handle.is_owner()) {
+            let background = handle.background();
+            let due = background.clock.now().plus(limit);
+            handle
+                .inner()
+                .keep_alarm(background.alarm(due, Waker::from(Arc::clone(&watch))));
+        }
+    }
+
+    /// Returns after how long the call counts as stuck, or `None` if it never does.
+    fn time_limit(&self) -> Option<Duration> {
+        let mut planned = Duration::ZERO;
+        let mut has_unlimited_lease = false;
+        for lease in self.own_leases() {
+            let options = &lease.inner().options;
+            match options.max_hold {
+                _ if options.role == Role::Leader => return None,
+                // The body may take this long. But if it is not polled, or continues after a loss,
+                // the end of this lease does not free the others.
+                Some(max_hold) => planned = planned.max(max_hold),
+                None => has_unlimited_lease = true,
+            }
+        }
+        has_unlimited_lease.then(|| planned + LONG_BODY)
+    }
+}
+
+struct Watch {
+    /// All leases of the call.
+    lease: Lease,
+    activity: Activity,
+    /// Only the first of the call's alarms warns.
+    has_fired: AtomicBool,
+}
+
+impl Wake for Watch {
+    fn wake(self: Arc<Self>) {
+        if !self.has_fired.swap(true, Ordering::Relaxed) {
+            // A subscriber that panics must not end the task that drives all timeouts.
+            drop(catch_unwind(AssertUnwindSafe(|| self.warn())));
+        }
+    }
+}
+
+impl Watch {
+    fn warn(&self) {
+        let kept = self
+            .lease
+            .own_parts()
+            .filter(|part| part.inner().remaining() > Duration::ZERO);
+        let Some(lease) = Lease::main_of(kept).map(Lease::inner) else {
+            return;
+        };
+        let function = lease.options.function;
+        let now = lease.clock.now();
+        if lease
+            .context
+            .warnings
+            .admit_for(FunctionWarning::LongBody, function, now)
+        {
+            match self.activity {
+                Activity::Waiting => lease.telemetry.abandoned_wait(lease.key(), function),
+                Activity::Running => lease.telemetry.long_body(lease.key(), function),
+            }
+        }
+    }
+}
