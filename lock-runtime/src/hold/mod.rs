@@ -175,21 +175,29 @@ impl Hold {
             self.release_in_background();
         }
         let mut handles = self.handles.iter_mut().rev();
-        let mut next_release = move || handles.find_map(LeaseHandle::end_call);
-        let Some(first) = next_release() else {
+        // Most releases leave nothing to wait for, and then need no future.
+        let Some(first) = handles.find_map(LeaseHandle::end_call) else {
             return None.into();
         };
         let all = async move {
-            first.await;
-            while let Some(release) = next_release() {
-                release.await;
+            let mut confirmed = first.await;
+            for handle in handles {
+                // In an outage, each further wait would only add its timeout. But a call with
+                // `once` must not return before its result is stored.
+                if confirmed.is_err() && !handle.inner().has_result() {
+                    drop(handle.release());
+                } else if let Some(release) = handle.end_call() {
+                    confirmed = confirmed.and(release.await);
+                }
             }
         };
         Some(all.boxed()).into()
     }
 
     pub(crate) fn release_in_background(&mut self) {
-        self.handles.iter_mut().rev().for_each(|handle| drop(handle.release()));
+        for handle in self.handles.iter_mut().rev() {
+            drop(handle.release());
+        }
     }
 }
 

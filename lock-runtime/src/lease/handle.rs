@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::background::clock::BootInstant;
-use crate::background::runtime::BackgroundRuntime;
+use crate::background::runtime::{BackgroundRuntime, Deadline, Elapsed};
 use crate::error::LostReason;
 use crate::key::Keys;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
-use crate::lease::release::{self, PendingRelease, Until};
+use crate::lease::release::{self, PendingRelease, ReleaseOutcome, Until};
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::options::{LockMode, ResolvedOptions, Role};
 use crate::telemetry::Telemetry;
@@ -37,6 +37,10 @@ enum HandleState {
     /// The handle no longer keeps the lease held.
     Released,
 }
+
+/// The backend has not confirmed a release in time. The release continues in the background, which
+/// also logs its failure.
+pub(crate) struct Unconfirmed;
 
 /// [`ActiveLeases`] as a trait object, to save compile time. With the concrete type, the compiler
 /// checks all of its fields for `Send` in each annotated function.
@@ -132,23 +136,28 @@ impl LeaseHandle {
     /// Like [`release`](Self::release), for a call that is about to return. The future waits as
     /// long as that call must. If the options allow it, that is only until the release is written
     /// to the socket.
-    pub(crate) fn end_call(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+    pub(crate) fn end_call(&mut self) -> Option<impl Future<Output = Result<(), Unconfirmed>> + use<>> {
         let until = if self.inner().options.may_return_early {
             Until::Written
         } else {
             Until::Answered
         };
-        let release = self
-            .release_after(HoldEnd::Completed, until)
-            .filter(|release| !release.is_done())?;
-        let (lease, limit) = (self.inner(), self.inner().context.request_limit());
+        let release = self.release_after(HoldEnd::Completed, until)?;
+        if release.is_done() {
+            return None;
+        }
+        let lease = self.inner();
+        let limit = lease.context.request_limit();
         let has_limit = lease.options.role == Role::Call && limit < Duration::MAX;
-        let timeout = has_limit.then(|| (Arc::clone(self.background()), lease.clock.now().plus(limit)));
-        // After a timeout, the release continues in the background. A failure is already logged.
+        let deadline = has_limit.then(|| Deadline::after(self.background(), limit));
         Some(async move {
-            match timeout {
-                Some((background, deadline)) => drop(Box::pin(background.timeout_at(deadline, release.wait())).await),
-                None => drop(release.wait().await),
+            let outcome = match deadline {
+                Some(deadline) => Box::pin(deadline.limit(release.wait())).await,
+                None => Ok(release.wait().await),
+            };
+            match outcome {
+                Ok(ReleaseOutcome::Released | ReleaseOutcome::Lost(_)) => Ok(()),
+                Ok(ReleaseOutcome::Failed(_)) | Err(Elapsed) => Err(Unconfirmed),
             }
         })
     }

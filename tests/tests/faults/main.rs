@@ -31,6 +31,7 @@ mod permissions;
 mod reconnect;
 mod rejected_requests;
 mod result_storage;
+mod stacks;
 mod stalled_callers;
 mod support;
 mod tls;

@@ -471,6 +471,15 @@ impl LeaseInner {
         }
     }
 
+    /// Returns true if the release will cache a result.
+    pub(crate) fn has_result(&self) -> bool {
+        #[cfg(feature = "once")]
+        if let Some(pending) = self.result.get() {
+            return pending.get().is_some();
+        }
+        false
+    }
+
     /// Warns that the body's result may not have been cached.
     #[cfg(feature = "once")]
     pub(crate) fn report_not_cached(&self, reason: &str) {
