@@ -79,11 +79,24 @@ impl Call {
     fn poll(&mut self, future: AnyBody<'_>, context: &mut Context<'_>) -> Poll<bool> {
         loop {
             match &mut self.phase {
-                Phase::Idle => self.acquire_from(0, Hold::default()),
+                Phase::Idle => match self.check() {
+                    Ok(()) => self.acquire_from(0, Hold::default()),
+                    Err(error) => self.reject(error),
+                },
                 Phase::Acquiring(acquiring) => self.phase = ready!(acquiring.as_mut().poll(context)),
                 Phase::Body(body) => return body.poll(future, context),
                 Phase::NoBody(..) => return Poll::Ready(false),
             }
+        }
+    }
+
+    /// Finds a wrong value in any attribute, so that the call need not wait for an upper lock, or
+    /// keep others from it, only to fail.
+    pub(crate) fn check(&self) -> Result<(), LockError> {
+        match &self.attributes[..] {
+            // Its acquire begins with the same checks.
+            [_] => Ok(()),
+            attributes => attributes.iter().try_for_each(Attribute::check),
         }
     }
 
@@ -107,13 +120,11 @@ impl Call {
     }
 
     /// Ends the wait for the locks.
-    #[cfg(feature = "once")]
     pub(crate) fn proceed(&mut self, acquired: Result<Body, Box<NoBody>>) {
         self.phase = acquired.map_or_else(|reason| Phase::NoBody(reason, Hold::default()), Phase::Body);
     }
 
     /// Makes the call return `error`.
-    #[cfg(feature = "once")]
     pub(crate) fn reject(&mut self, error: LockError) {
         self.proceed(Err(error.into()));
     }

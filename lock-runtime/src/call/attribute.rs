@@ -209,6 +209,31 @@ impl Attribute {
         }
     }
 
+    /// Returns the error that a wrong key would cause, whatever the manager is.
+    pub(crate) fn check_keys(&self) -> Result<(), LockError> {
+        match &self.invalid {
+            Some(error) => Err(LockError::clone(error)),
+            None => self.all_keys().try_for_each(Key::check),
+        }
+    }
+
+    /// Returns the error that a wrong value would cause, without a request.
+    pub(crate) fn check(&self) -> Result<(), LockError> {
+        self.check_keys()?;
+        let keys = Keys::from(Vec::from_iter(self.all_keys().cloned()));
+        let Some(key) = keys.all().first() else {
+            return Ok(());
+        };
+        let manager = self.find_manager(key)?;
+        #[cfg(feature = "once")]
+        if let Some(spec) = &self.once {
+            manager.check_once(key, spec)?;
+        }
+        let context = &manager.0.context;
+        context.capabilities.check_key_count(&keys)?;
+        context.resolve_options(&self.options, key).map(drop)
+    }
+
     /// Acquires the lock, and adds its lease to `hold`.
     pub(crate) async fn acquire_into(&mut self, hold: &mut Hold) -> Result<(), Box<NoBody>> {
         let handle = match hold.lease() {

@@ -17,6 +17,7 @@ use crate::call::annotated::{BodyOutput, Call};
 use crate::call::attribute::{Attribute, NoBody, out_of_order};
 use crate::call::return_type::Fallible;
 use crate::error::LockError;
+use crate::hold::body::Body;
 use crate::lease::handle::LeaseHandle;
 use crate::options::MAX_DURATION;
 
@@ -54,32 +55,45 @@ impl JobCall {
             if captured_call::collector().is_some() {
                 return true;
             }
-            let acquired = match (self.inner.attributes.split_first_mut(), &self.job) {
-                (Some((top, lower)), Some(job)) => job.runner().acquire(top, lower).await.map_err(|report| {
-                    job.set_report(report);
-                    // The worker ignores this output.
-                    self.ticket = Some(job.runner().ticket());
-                    Box::new(NoBody::JobReturned)
-                }),
-                (Some((top, _)), None) => match try_top_lock(top).await {
-                    Ok(handle) => {
-                        self.inner.acquire_from(1, handle.into());
-                        return false;
-                    }
-                    // The holder may be an enclosing body, such as a job that adds its next step.
-                    Err(LockError::Conflict { .. } | LockError::Reentered { .. }) => return true,
-                    Err(error) => Err(error.into()),
-                },
-                (None, _) => Err(out_of_order().into()),
+            if self.job.is_some() {
+                let acquired = self.acquire_as_job().await;
+                self.inner.proceed(acquired);
+                return false;
+            }
+            let acquired = match self.inner.check() {
+                Ok(()) => try_top_lock(&self.inner.attributes).await,
+                Err(error) => Err(error),
             };
-            self.inner.proceed(acquired);
+            match acquired {
+                Ok(handle) => self.inner.acquire_from(1, handle.into()),
+                // The holder may be an enclosing body, such as a job that adds its next step.
+                Err(LockError::Conflict { .. } | LockError::Reentered { .. }) => return true,
+                Err(error) => self.inner.reject(error),
+            }
             false
         })
     }
 
+    async fn acquire_as_job(&mut self) -> Result<Body, Box<NoBody>> {
+        let (Some(job), Some((top, lower))) = (&self.job, self.inner.attributes.split_first_mut()) else {
+            return Err(out_of_order().into());
+        };
+        match job.runner().acquire(top, lower).await {
+            Ok(body) => Ok(body),
+            Err(report) => {
+                job.set_report(report);
+                // The worker ignores this output.
+                self.ticket = Some(job.runner().ticket());
+                Err(Box::new(NoBody::JobReturned))
+            }
+        }
+    }
+
     fn capture(&self, arguments: Arguments) -> Result<CapturedCall, LockError> {
-        let top = self.inner.attributes.first().ok_or_else(out_of_order)?;
+        let (top, lower) = self.inner.attributes.split_first().ok_or_else(out_of_order)?;
         check_retry_delay(top)?;
+        // The other options depend on the defaults of the worker's manager.
+        lower.iter().try_for_each(Attribute::check_keys)?;
         Ok(CapturedCall {
             manager: top.named_manager(),
             key: top.only_key()?,
@@ -149,7 +163,8 @@ impl JobCall {
 }
 
 /// Tries the lock once, for a call by the application.
-async fn try_top_lock(top: &Attribute) -> Result<LeaseHandle, LockError> {
+async fn try_top_lock(attributes: &[Attribute]) -> Result<LeaseHandle, LockError> {
+    let top = attributes.first().ok_or_else(out_of_order)?;
     check_retry_delay(top)?;
     let key = top.only_key()?;
     let manager = top.find_manager(&key)?;

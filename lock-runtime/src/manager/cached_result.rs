@@ -23,8 +23,7 @@ impl LockManager {
     ) -> BoxFuture<'_, Result<ControlFlow<CachedValue, LeaseHandle>, LockError>> {
         Box::pin(async move {
             let key = keys.first().clone();
-            check_once(&key, &spec)?;
-            self.0.context.capabilities.results(&key)?;
+            self.check_once(&key, &spec)?;
             // `once` allows `permits = 1`, but its body must run alone.
             let wants_permit = options.permits.take().is_some();
             let Continue(mut resolved) = self.resolve(&mut keys, &options)? else {
@@ -52,17 +51,18 @@ impl LockManager {
             }
         })
     }
-}
 
-fn check_once(key: &Key, spec: &ResultSpec) -> Result<(), LockError> {
-    if let Some(Err(error)) = &spec.fingerprint {
-        let reason = format!("the value cannot be serialized ({error}); pass one that can");
-        return Err(LockError::invalid_option(Some(key), "fingerprint", reason));
+    /// Validates the options `once` and `fingerprint`.
+    pub(crate) fn check_once(&self, key: &Key, spec: &ResultSpec) -> Result<(), LockError> {
+        if let Some(Err(error)) = &spec.fingerprint {
+            let reason = format!("the value cannot be serialized ({error}); pass one that can");
+            return Err(LockError::invalid_option(Some(key), "fingerprint", reason));
+        }
+        let result_ttl = spec.ttl;
+        if result_ttl.is_zero() || result_ttl > MAX_DURATION {
+            let reason = format!("must be greater than zero and at most 100 years, but is {result_ttl:?}");
+            return Err(LockError::invalid_option(Some(key), "once", reason));
+        }
+        self.0.context.capabilities.results(key).map(drop)
     }
-    let result_ttl = spec.ttl;
-    if result_ttl.is_zero() || result_ttl > MAX_DURATION {
-        let reason = format!("must be greater than zero and at most 100 years, but is {result_ttl:?}");
-        return Err(LockError::invalid_option(Some(key), "once", reason));
-    }
-    Ok(())
 }

@@ -1,5 +1,7 @@
 //! Several attributes on one function.
 
+use std::time::Duration;
+
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::common::{Count, Gate, current_lease, free_soon, held, ms, soon};
 use lock_tests::traces::Traces;
@@ -118,6 +120,33 @@ async fn hold_at_least_counts_only_if_body_has_run() {
     print(&locks).await.unwrap();
     sleep(ms(60_000)).await;
     assert!(held(&locks, "report").await && !held(&locks, "printer").await);
+}
+
+#[tokio::test]
+async fn wrong_value_of_lower_attribute_is_error_although_upper_lock_is_held() {
+    #[distributed_lock(key = "order", on_conflict = "skip", manager = locks)]
+    #[distributed_lock(key = key, ttl = ttl, once = once, on_conflict = "retry", manager = locks)]
+    async fn skips(locks: &LockManager, key: &str, ttl: Duration, once: Duration) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[distributed_lock(key = "order", on_conflict = "queue", manager = locks)]
+    #[distributed_lock(key = key, permits = permits, on_conflict = "retry", manager = locks)]
+    async fn queues(#[state] locks: &LockManager, key: &str, permits: u32) -> Result<(), LockError> {
+        Ok(())
+    }
+    let locks = LockManager::in_memory();
+    let _order = locks.lock("order").acquire().await.unwrap();
+    let second = ms(1_000);
+    for (ended, text) in [
+        (skips(&locks, "", second, second).await, "empty"),
+        (skips(&locks, "stock", ms(1), second).await, "`ttl`"),
+        (skips(&locks, "stock", second, ms(0)).await, "`once`"),
+        (queues(&locks, "stock", 0).await, "`permits`"),
+        (locks.queue().enqueue(queues(&locks, "", 1)).await.map(drop), "empty"),
+    ] {
+        let error = ended.unwrap_err().to_string();
+        assert!(error.contains(text), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -90,6 +90,7 @@ impl Turn {
     }
 
     async fn begin(&self, top: &Attribute, lower: &mut [Attribute]) -> Result<Body, RunReport> {
+        lower.iter().try_for_each(Attribute::check)?;
         let (job, options) = (&self.job, top.options.for_job(self.job.age));
         let (lock, is_parked) = self.acquire_top(top.only_key()?, options).await?;
         let (slot_timeout, mut hold) = (slot_timeout(&lock.inner().options), Hold::from(lock));
