@@ -94,7 +94,7 @@ pub enum LockError {
     /// would deadlock. Share the lease with `reentrant`, or use another key.
     ///
     /// A nested call cannot share a lease if it needs more than the body holds. Make the outer
-    /// function lock all the keys, without `shared` or `permits`.
+    /// function lock all the keys in one list, without `shared` or `permits`.
     ///
     /// If your code has no nested call, a macro such as `#[cached]` or `#[server]` has copied the
     /// function and its lock. Put `#[distributed_lock]` above that macro.
@@ -383,7 +383,13 @@ fn invalid_option(option: &str) -> String {
 pub enum Reentry {
     Call,
     /// A call that needs more keys than that body has, or another mode.
-    WiderCall,
+    WiderCall {
+        is_reentrant: bool,
+    },
+    /// A call with a list of keys, which the surrounding bodies hold in separate leases.
+    CallAcrossLeases {
+        is_reentrant: bool,
+    },
     #[cfg(feature = "queue")]
     AwaitedJob,
 }
@@ -393,9 +399,21 @@ fn after_reentry(reentry: Reentry) -> &'static str {
         Reentry::Call => {
             ", so waiting would deadlock; use another key, or make the inner call `reentrant` unless it uses `once`"
         }
-        Reentry::WiderCall => {
-            ", and the inner call needs more keys or another lock mode; lock all the keys exclusively in the outer \
-             call, and make the inner call `reentrant`"
+        Reentry::WiderCall { is_reentrant: false } => {
+            ", and the inner call needs more keys or another lock mode; lock all the keys exclusively in one list in \
+             the outer call, and make the inner call `reentrant`"
+        }
+        Reentry::WiderCall { is_reentrant: true } => {
+            ", and the inner call needs more keys or another lock mode; lock all the keys exclusively in one list in \
+             the outer call"
+        }
+        Reentry::CallAcrossLeases { is_reentrant: false } => {
+            ", and a list of keys cannot re-enter locks that were taken one by one; use one list in the outer call, \
+             as in `key = [\"a\", \"b\"]`, and make the inner call `reentrant`"
+        }
+        Reentry::CallAcrossLeases { is_reentrant: true } => {
+            ", and a list of keys cannot re-enter locks that were taken one by one; use one list in the outer call, \
+             as in `key = [\"a\", \"b\"]`"
         }
         #[cfg(feature = "queue")]
         Reentry::AwaitedJob => ", so the job cannot run; wait for it after that call has returned",

@@ -144,6 +144,7 @@ struct EnteredHold {
 }
 
 /// The holds of the calls that surround the running code, from the innermost to the outermost.
+#[derive(Clone)]
 pub(super) struct Holds<'a>(&'a [EnteredHold]);
 
 impl<'a> Iterator for Holds<'a> {

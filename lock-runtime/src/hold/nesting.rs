@@ -106,24 +106,37 @@ pub(crate) enum SurroundingLease {
     /// this lock in an incompatible mode. If the call waited, it would deadlock with its enclosing
     /// body.
     Overlaps(Key),
+    /// All locks that the call wants are held, but by separate leases. The call cannot re-enter
+    /// them as one, because it needs one fencing token for all of its keys.
+    Split(Key),
 }
 
 /// Finds the innermost enclosing lease that holds one of `keys`, ignoring the leases of other
 /// managers.
 pub(crate) fn find_held(context: &Arc<ManagerContext>, keys: &Keys, mode: LockMode) -> Option<SurroundingLease> {
-    let compare = |handle: &LeaseHandle| {
-        let held = &Some(handle.inner())
-            .filter(|lease| Arc::ptr_eq(&lease.context, context))?
-            .claim;
-        let key = keys.all().iter().find(|key| held.keys.contain(key.name()))?;
-        let is_enough = held.value.mode == LockMode::Exclusive || held.value.mode.is_compatible(mode);
-        Some(
-            if is_enough && keys.all().iter().all(|key| held.keys.contain(key.name())) {
-                SurroundingLease::Covers(handle.reenter(keys.clone(), mode))
-            } else {
-                SurroundingLease::Overlaps(key.clone())
-            },
-        )
+    let holds_key = |handle: &LeaseHandle, key: &Key| {
+        let lease = handle.inner();
+        Arc::ptr_eq(&lease.context, context) && lease.claim.keys.contain(key.name())
     };
-    with_holds(|mut holds| holds.find_map(|hold| hold.handles.iter().rev().find_map(compare)))
+    let covers_key = |handle: &LeaseHandle, key: &Key| {
+        let held = handle.inner().claim.value.mode;
+        holds_key(handle, key) && (held == LockMode::Exclusive || held.is_compatible(mode))
+    };
+    with_holds(|holds| {
+        let handles = holds.flat_map(|hold| hold.handles.iter().rev());
+        for handle in handles.clone() {
+            let Some(held_key) = keys.all().iter().find(|key| holds_key(handle, key)) else {
+                continue;
+            };
+            if keys.all().iter().all(|key| covers_key(handle, key)) {
+                return Some(SurroundingLease::Covers(handle.reenter(keys.clone(), mode)));
+            }
+            let is_covered = |key| handles.clone().any(|handle| covers_key(handle, key));
+            if keys.all().iter().all(is_covered) {
+                return Some(SurroundingLease::Split(held_key.clone()));
+            }
+            return Some(SurroundingLease::Overlaps(held_key.clone()));
+        }
+        None
+    })
 }

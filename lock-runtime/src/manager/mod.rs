@@ -363,23 +363,22 @@ impl LockManager {
         context.capabilities.check_key_count(keys)?;
         let mut resolved = context.resolve_options(options, keys.first())?;
         let caller = nesting::caller(context);
-        (resolved.caller, resolved.lease.body) = (caller, caller.max(Caller::InBody));
-        let key = || keys.first().clone();
-        match nesting::find_held(context, keys, resolved.mode) {
-            None => Ok(Continue(resolved)),
-            Some(SurroundingLease::Covers(handle)) if options.reentrant => match handle.inner().loss() {
-                None => Ok(Break(handle)),
-                Some(reason) => Err(LockError::Lost { key: key(), reason }),
-            },
-            Some(SurroundingLease::Covers(_)) => Err(LockError::Reentered {
-                key: key(),
-                by: Private(Reentry::Call),
-            }),
-            Some(SurroundingLease::Overlaps(key)) => Err(LockError::Reentered {
-                key,
-                by: Private(Reentry::WiderCall),
-            }),
-        }
+        resolved.caller = caller;
+        resolved.lease.body = caller.max(Caller::InBody);
+        let is_reentrant = options.reentrant;
+        let (key, by) = match nesting::find_held(context, keys, resolved.mode) {
+            None => return Ok(Continue(resolved)),
+            Some(SurroundingLease::Covers(handle)) if is_reentrant => {
+                return match handle.inner().loss() {
+                    None => Ok(Break(handle)),
+                    Some(reason) => Err(LockError::lost(keys.first(), reason)),
+                };
+            }
+            Some(SurroundingLease::Covers(_)) => (keys.first().clone(), Reentry::Call),
+            Some(SurroundingLease::Overlaps(key)) => (key, Reentry::WiderCall { is_reentrant }),
+            Some(SurroundingLease::Split(key)) => (key, Reentry::CallAcrossLeases { is_reentrant }),
+        };
+        Err(LockError::Reentered { key, by: Private(by) })
     }
 
     /// Validates `key`, and calls `request` with the lock's full name in the backend.

@@ -293,6 +293,39 @@ async fn reentrant_call_sees_only_its_own_attributes() {
 }
 
 #[tokio::test]
+async fn list_that_cannot_reenter_two_attributes_gets_advice_that_works() {
+    #[distributed_lock(key = "from", manager = locks)]
+    #[distributed_lock(key = "to", manager = locks)]
+    async fn one_by_one(locks: &LockManager) -> Result<(), LockError> {
+        helper(locks).await
+    }
+    #[distributed_lock(key = "from", manager = locks)]
+    async fn only_one(locks: &LockManager) -> Result<(), LockError> {
+        helper(locks).await
+    }
+    #[distributed_lock(key = ["from", "to"], manager = locks)]
+    async fn as_advised(locks: &LockManager) -> Result<(), LockError> {
+        helper(locks).await
+    }
+    #[distributed_lock(key = ["from", "to"], reentrant, manager = locks)]
+    async fn helper(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let locks = LockManager::in_memory();
+    for (ended, cause) in [
+        (one_by_one(&locks).await, "one by one"),
+        (only_one(&locks).await, "more keys"),
+    ] {
+        let error = ended.unwrap_err();
+        let text = error.to_string();
+        assert!(error.is_reentered() && text.contains(cause), "{text}");
+        assert!(text.contains("one list in the outer call"), "{text}");
+        assert!(!text.contains("`reentrant`"), "{text}");
+    }
+    as_advised(&locks).await.unwrap();
+}
+
+#[tokio::test]
 async fn refused_call_drops_its_parameters_before_upper_lock() {
     struct Parameter(Traces);
     impl Drop for Parameter {
