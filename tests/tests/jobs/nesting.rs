@@ -130,6 +130,43 @@ async fn death_of_worker_during_lower_wait_uses_no_attempt(backend: Backend) {
     assert_eq!(get_job(&locks, ticket).await.attempts_made(), 0);
 }
 
+#[on_each_server]
+#[tokio::test]
+async fn suspect_job_lets_another_one_run_during_its_lower_wait(backend: Backend) {
+    let server = backend.start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let courier = hold_key(&locks, "courier").await;
+    let shop = Shop::new(&locks);
+    let export = locks.queue().enqueue(limited(&shop, 7)).await.unwrap();
+    let mail = shop.enqueue_free(8, "mail", Action::Gate).await;
+
+    let proxy = Proxy::to(&*server);
+    let replica = LockManager::connect(proxy.url()).await.unwrap();
+    let doomed = Shop::new(&replica);
+    let worker = WorkerTask::start(doomed.worker(&replica).job_ttl(ms(3_000)));
+    doomed.until_running(1).await;
+    lock_tests::until_waited_for(&locks, "courier").await;
+    proxy.freeze();
+    worker.abort().await;
+    for order in [7, 8] {
+        locks.force_release(key(order)).await.unwrap();
+    }
+
+    let mail_lock = hold_key(&locks, "order:8").await;
+    let _worker = shop.work(&locks);
+    let export_waits = async || lock_tests::common::held(&locks, "order:7").await;
+    eventually("the export has its upper lock", TIMEOUT, export_waits).await;
+    drop(mail_lock);
+    shop.until_running(1).await;
+    // The export gets its last lock, but may not run beside the mail.
+    drop(courier);
+    eventually("the export has stood back", TIMEOUT, async || !export_waits().await).await;
+    shop.open_gate(2);
+    until_done(&locks, mail).await;
+    until_done(&locks, export).await;
+    assert_eq!(shop.max_running(), 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn run_until_idle_waits_for_lower_lock_of_job_that_has_failed_before() {
     let locks = LockManager::in_memory();

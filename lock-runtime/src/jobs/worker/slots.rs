@@ -12,7 +12,8 @@ pub(super) struct Slots {
     /// Notified when a job gives up its slot.
     freed: Arc<Notify>,
     /// Locked while a job runs that may have crashed a worker. If two such jobs ran together, a
-    /// crash caused by one would also use up an attempt of the other.
+    /// crash caused by one would also use up an attempt of the other. A job that waits for a lock
+    /// runs none of its code, and does not count.
     suspect: Arc<Mutex<()>>,
 }
 
@@ -22,9 +23,16 @@ pub(super) type Reserved = OwnedSemaphorePermit;
 /// A job's right to run its body.
 pub(super) struct Slot {
     _permit: OwnedSemaphorePermit,
-    _only_suspect: Option<OwnedMutexGuard<()>>,
+    only_suspect: Option<OwnedMutexGuard<()>>,
     /// Declared last, so that the slot is free when the worker wakes up.
     _freed: NotifyOnDrop,
+}
+
+impl Slot {
+    /// Lets other suspect jobs run while this job waits in its slot.
+    pub(super) fn admit_other_suspects(&mut self) {
+        self.only_suspect = None;
+    }
 }
 
 struct NotifyOnDrop(Arc<Notify>);
@@ -59,14 +67,24 @@ impl Slots {
             .collect()
     }
 
-    /// Returns `None` if `job` is suspect, and another such job has a slot.
+    /// Returns `None` if `job` is suspect, and another such job is running.
     pub(super) fn assign(&self, reserved: Reserved, job: &LeasedJob) -> Option<Slot> {
-        let only_suspect = job.is_suspect.then(|| Arc::clone(&self.suspect).try_lock_owned());
+        let mut only_suspect = None;
+        if job.is_suspect {
+            only_suspect = Some(Arc::clone(&self.suspect).try_lock_owned().ok()?);
+        }
         Some(Slot {
             _permit: reserved,
-            _only_suspect: only_suspect.transpose().ok()?,
+            only_suspect,
             _freed: NotifyOnDrop(Arc::clone(&self.freed)),
         })
+    }
+
+    /// Undoes [`Slot::admit_other_suspects`]. Returns false if another suspect job is running.
+    #[must_use]
+    pub(super) fn exclude_other_suspects(&self, slot: &mut Slot) -> bool {
+        slot.only_suspect = Arc::clone(&self.suspect).try_lock_owned().ok();
+        slot.only_suspect.is_some()
     }
 
     /// Waits for a free slot, and [assigns](Self::assign) it. Cancel safe.

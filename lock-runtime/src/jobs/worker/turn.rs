@@ -102,8 +102,8 @@ impl Turn {
             if is_parked && has_lower && !job.is_suspect {
                 self.confirm_start().await?;
             }
-            for attribute in lower {
-                self.acquire_lower(attribute, &mut hold).await?;
+            if has_lower {
+                self.acquire_all_lower(lower, &mut hold).await?;
             }
             // The job lease must be valid while the lock is held. Otherwise the job may have been
             // cancelled, or another worker may have run it and its successor.
@@ -154,6 +154,23 @@ impl Turn {
         if !self.has_slot() {
             let slot = timeout(limit, self.slots.acquire(&self.job)).await.ok().flatten();
             *self.slot.lock() = Some(slot.ok_or(RunReport::Returned(JobResult::NoSlot))?);
+        }
+        Ok(())
+    }
+
+    async fn acquire_all_lower(&self, lower: &mut [Attribute], hold: &mut Hold) -> Result<(), RunReport> {
+        // These waits can be long, and a worker's death has made all of its jobs suspect.
+        if let Some(slot) = &mut *self.slot.lock() {
+            slot.admit_other_suspects();
+        }
+        for attribute in lower {
+            self.acquire_lower(attribute, hold).await?;
+        }
+        if self.job.is_suspect
+            && let Some(slot) = &mut *self.slot.lock()
+            && !self.slots.exclude_other_suspects(slot)
+        {
+            return Err(self.returned());
         }
         Ok(())
     }
