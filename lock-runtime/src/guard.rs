@@ -143,7 +143,7 @@ impl LockGuard {
         let lease = self.handle.inner();
         let outcome = match pending {
             Some(pending) => pending.wait().await,
-            None => lease.loss().map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost),
+            None => ReleaseOutcome::after(lease.snapshot().validity.loss()),
         };
         match outcome {
             ReleaseOutcome::Released => Ok(()),

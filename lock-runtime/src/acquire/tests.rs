@@ -327,7 +327,11 @@ async fn waiter_retries_if_grant_expires_before_it_is_polled() {
         assert!(call.as_mut().now_or_never().is_none(), "{case}");
         sleep(ms(200)).await;
         let handle = call.await.unwrap();
-        assert_eq!((handle.inner().fence.get(), handle.inner().loss()), (8, None), "{case}");
+        assert_eq!(
+            (handle.inner().fence.get(), handle.inner().snapshot().validity.loss()),
+            (8, None),
+            "{case}"
+        );
     }
 }
 
@@ -365,7 +369,7 @@ async fn waiter_polled_after_timeout_gets_last_attempt() {
         assert!(call.as_mut().now_or_never().is_none());
         sleep(ms(5_000)).await;
         match call.await {
-            Ok(handle) => assert!(!is_busy && handle.inner().loss().is_none()),
+            Ok(handle) => assert!(!is_busy && handle.inner().snapshot().validity.loss().is_none()),
             Err(error) => assert!(is_busy && error.is_conflict(), "{error}"),
         }
     }

@@ -66,7 +66,12 @@ enum BodyState {
         commits: OptionFuture<BoxFuture<'static, ()>>,
     },
     /// The body has returned, and its output stands.
-    Finished,
+    Finished {
+        /// The leases that it has finished without, although no commit excused that. Only
+        /// [`OnLost::Continue`] allows any.
+        #[cfg_attr(not(feature = "once"), expect(dead_code, reason = "only a result needs its lease"))]
+        lost: Vec<Loss>,
+    },
     Lost(Loss),
 }
 
@@ -170,7 +175,7 @@ impl Body {
                     let loss = *loss;
                     self.poll_after_loss(loss, future.as_mut(), context)
                 }
-                BodyState::Finished => {
+                BodyState::Finished { .. } => {
                     self.unregister();
                     self.dismiss_compensation();
                     return Poll::Ready(true);
@@ -196,12 +201,7 @@ impl Body {
         }
         self.register(context);
         // Check again, because a loss that happened before `register` has not woken this task.
-        if self.hold.leases().any(LeaseInner::looks_lost)
-            && let Some(stopping) = self.stop_if_lost()
-        {
-            return Poll::Ready(stopping);
-        }
-        Poll::Pending
+        self.stop_if_lost().map_or(Poll::Pending, Poll::Ready)
     }
 
     /// Returns the next state if the loss of a lease stops the body.
@@ -221,7 +221,7 @@ impl Body {
         }
         // A sibling that has used up tokio's budget must not make the last poll yield.
         match self.hold.enter(0, || pin!(unconstrained(future)).poll(context)) {
-            Poll::Ready(()) => BodyState::Finished,
+            Poll::Ready(()) => BodyState::Finished { lost: Vec::new() },
             Poll::Pending => BodyState::Lost(loss),
         }
     }
@@ -229,15 +229,18 @@ impl Body {
     /// Tells each lease that the body has returned, and returns the body's final state. A lease may
     /// have expired while the body blocked its thread.
     fn finish(&self) -> BodyState {
-        let mut first_loss = None;
+        let mut lost = Vec::new();
         for (index, lease) in self.hold.leases().enumerate() {
             if let Some(reason) = lease.finish() {
-                first_loss.get_or_insert_with(|| Loss::new(index, lease, reason));
+                lost.push(Loss::new(index, lease, reason));
             }
         }
-        match first_loss {
-            Some(loss) if self.hold.drops_body_when_lost() && !self.has_new_commit() => BodyState::Lost(loss),
-            _ => BodyState::Finished,
+        if self.has_new_commit() {
+            lost.clear();
+        }
+        match lost.first() {
+            Some(loss) if self.hold.drops_body_when_lost() => BodyState::Lost(*loss),
+            _ => BodyState::Finished { lost },
         }
     }
 
@@ -343,8 +346,11 @@ impl Body {
     }
 
     /// Returns true if the body has gone on to its end although `lease` was lost.
-    pub(crate) fn has_finished_without(&self, lease: &LeaseInner) -> bool {
-        !self.hold.drops_body_when_lost() && lease.recorded_loss().is_some() && !self.has_new_commit()
+    pub(crate) fn has_finished_without(&self, lease: &Lease) -> bool {
+        let BodyState::Finished { lost } = &self.state else {
+            return false;
+        };
+        lost.iter().any(|loss| self.hold.handles[loss.index].lease().is(lease))
     }
 
     /// Returns the result that the body had committed before a loss stopped it.
@@ -391,7 +397,7 @@ impl Loss {
     /// Returns the loss of the topmost lease that is lost.
     fn find(hold: &Hold) -> Option<Self> {
         for (index, lease) in hold.leases().enumerate() {
-            if let Some(reason) = lease.visible_state().loss() {
+            if let Some(reason) = lease.show().loss() {
                 return Some(Self::new(index, lease, reason));
             }
         }

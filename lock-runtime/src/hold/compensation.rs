@@ -37,7 +37,8 @@ impl Compensation {
     pub(super) fn report_drop(&self) {
         // A shutdown drops a leader's work at once, before it ends the lease.
         let is_stopped = |lease: &LeaseInner| {
-            lease.looks_lost() || (lease.options.role == Role::Leader && lease.context.is_closed_to(Caller::Outside))
+            lease.snapshot().apparent().loss().is_some()
+                || (lease.options.role == Role::Leader && lease.context.is_closed_to(Caller::Outside))
         };
         let mut leases = self.lease.inners().chain(self.surrounding.iter().map(Lease::inner));
         let is_dropped_job = self.role != Role::Call && !std::thread::panicking();

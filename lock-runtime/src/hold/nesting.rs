@@ -9,6 +9,7 @@ use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
+use crate::lease::state::Stop;
 use crate::options::{Caller, LockMode};
 
 /// Returns the lease of the innermost locked body that encloses the caller. That is the body of an
@@ -62,7 +63,9 @@ impl Lease {
         let is_further_in = |hold: &&Hold| !hold.handles.iter().any(|handle| handle.lease().is(self));
         with_holds(|holds| {
             holds.skip_while(is_further_in).try_for_each(|hold| {
-                let stops_body = |handle: &&LeaseHandle| hold.drops_body_when_lost() || handle.inner().is_stopped();
+                let stops_body = |handle: &&LeaseHandle| {
+                    hold.drops_body_when_lost() || handle.inner().snapshot().stop != Stop::NotRequested
+                };
                 hold.handles
                     .iter()
                     .filter(stops_body)

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::Hold;
 use crate::context::warnings::FunctionWarning;
 use crate::lease::Lease;
+use crate::lease::state::Validity;
 use crate::options::Role;
 use crate::telemetry::stuck::LONG_BODY;
 
@@ -85,7 +86,7 @@ impl Watch {
         let kept = self
             .lease
             .own_parts()
-            .filter(|part| part.inner().remaining() > Duration::ZERO);
+            .filter(|part| part.inner().snapshot().validity == Validity::Held);
         let Some(lease) = Lease::main_of(kept).map(Lease::inner) else {
             return;
         };

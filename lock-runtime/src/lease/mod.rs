@@ -19,7 +19,7 @@ use tokio::task::unconstrained;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::{Key, Keys};
-use crate::lease::state::{LeaseInner, LeaseState, deadline};
+use crate::lease::state::{LeaseInner, Validity, deadline};
 use crate::options::LockMode;
 
 /// [`Lease::extend`] returns an error for the first renewal that fails after this timeout. Retries
@@ -298,7 +298,7 @@ impl Lease {
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.inners()
-            .map(LeaseInner::remaining)
+            .map(|lease| lease.snapshot().remaining)
             .fold(Duration::MAX, Duration::min)
     }
 
@@ -319,15 +319,15 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.inners().all(|lease| lease.visible_state() == LeaseState::Held)
+        self.inners().all(|lease| lease.show() == Validity::Held)
     }
 
     /// Checks one part.
     pub(crate) fn check(&self) -> Result<(), LockError> {
-        let reason = match self.inner().visible_state() {
-            LeaseState::Held => return Ok(()),
-            LeaseState::Lost(reason) => reason,
-            LeaseState::Ended => LostReason::Missing,
+        let reason = match self.inner().show() {
+            Validity::Held => return Ok(()),
+            Validity::Lost(reason) => reason,
+            Validity::Ended => LostReason::Missing,
         };
         Err(self.inner().lost_error(reason))
     }
@@ -451,7 +451,7 @@ impl Lease {
             let lost = self.next_end();
             // Create the `lost` future before this check, because the future only sees losses that
             // happen after its creation.
-            if let Some(reason) = self.inners().find_map(|lease| lease.visible_state().loss()) {
+            if let Some(reason) = self.inners().find_map(|lease| lease.show().loss()) {
                 return reason;
             }
             lost.await;
@@ -464,7 +464,7 @@ impl fmt::Debug for Lease {
         f.debug_struct("Lease")
             .field("key", self.key())
             .field("fence", &self.inner().fence)
-            .field("state", &self.inner().state())
+            .field("state", &self.inner().snapshot().validity)
             .finish_non_exhaustive()
     }
 }

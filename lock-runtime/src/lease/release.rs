@@ -18,7 +18,7 @@ use crate::error::LostReason;
 use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::renewal::explain_loss;
-use crate::lease::state::LeaseInner;
+use crate::lease::state::{Ending, LeaseInner};
 use crate::options::{Caller, Role};
 use crate::telemetry::metrics::HoldEnd;
 
@@ -34,6 +34,13 @@ pub(crate) enum ReleaseOutcome {
     Lost(LostReason),
     /// The release is not confirmed yet. The backend retries it in the background.
     Failed(BackendError),
+}
+
+impl ReleaseOutcome {
+    /// Returns the outcome of a release that has found nothing wrong. `lost` is an earlier loss.
+    pub(crate) fn after(lost: Option<LostReason>) -> Self {
+        lost.map_or(Self::Released, Self::Lost)
+    }
 }
 
 /// How long a caller waits for its release.
@@ -96,50 +103,40 @@ impl ActiveLeases {
         end: HoldEnd,
         until: Until,
     ) -> Option<PendingRelease> {
-        if !lease.start_release() {
-            return None;
-        }
+        let ending = lease.start_release()?;
         // If a lock passes quickly, the calls of an overload give up in their bodies instead.
         if end == HoldEnd::Cancelled && lease.place != BootInstant::NEVER {
             self.waiters.vacate(lease);
         }
-        // There is no need to read the clock: `start_release` has just checked the deadline.
-        let lost = lease.recorded_loss();
         // The next waiter must not get a lock that may no longer exist, and only the server can
         // make it wait for a tied transaction.
-        let may_hand_off = lost.is_none()
+        let may_hand_off = ending.lost.is_none()
             && lease.options.hold_at_least.is_none()
             && !self.context.is_closed_to(Caller::Outside)
-            && !lease.is_tied()
+            && !ending.is_tied
             && !self.timer.may_be_lost(lease);
         let pending = match lease.hand_offs.as_deref().filter(|_| may_hand_off) {
             Some(budget) if self.waiters.hand_off(lease, budget) => PendingRelease::handed_off(),
-            _ => start(self, lease, lost, until),
+            _ => start(self, lease, ending, until),
         };
         if lease.is_released() {
             self.timer.remove(lease);
         }
         lease.release_started();
-        let held = || lease.held_until_release();
-        lease.metrics.released(held, end, lost);
+        lease.metrics.released(|| ending.held_for, end, ending.lost);
         // Log last, so that a panic in the tracing subscriber cannot prevent the release.
-        lease.telemetry.released(lease.key(), held, lost);
+        lease.telemetry.released(lease.key(), || ending.held_for, ending.lost);
         Some(pending)
     }
 }
 
 /// Starts the release of a lease after its last handle has ended, and caches its result if it has
-/// one. `lost` is the reason if the lease was already lost.
-fn start(
-    leases: &Arc<ActiveLeases>,
-    lease: &Arc<LeaseInner>,
-    lost: Option<LostReason>,
-    until: Until,
-) -> PendingRelease {
+/// one.
+fn start(leases: &Arc<ActiveLeases>, lease: &Arc<LeaseInner>, ending: Ending, until: Until) -> PendingRelease {
     let has_waiters = leases.context.capabilities.is_in_process || leases.waiters.has_queue_for(&lease.claim.keys);
     let begin = if has_waiters { Begin::InOrder } else { Begin::Here };
     #[cfg(feature = "once")]
-    if let Some(task) = start_with_result(leases, lease, lost, begin) {
+    if let Some(task) = start_with_result(leases, lease, ending.lost, begin) {
         return PendingRelease::until_answered(task);
     }
     let keys = lease.claim.keys.all().iter().filter(|_| until == Until::Written);
@@ -151,7 +148,7 @@ fn start(
     let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
     let task = start_for(leases, keys, begin, async move {
         let _in_flight = in_flight;
-        release(&owned.0, &owned.1, lost, begin, &owned.2).await
+        release(&owned.0, &owned.1, ending, begin, &owned.2).await
     });
     PendingRelease { task, written }
 }
@@ -215,7 +212,7 @@ fn start_with_result(
             drop(release_each(&owned, &claim, lease.after_release(), lease.options.ttl, begin, &[]).await);
         }
         drop((held, in_flight));
-        lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost)
+        ReleaseOutcome::after(lost)
     }))
 }
 
@@ -231,7 +228,7 @@ struct Storing {
 #[cfg(feature = "once")]
 impl Storing {
     fn begin(leases: &Arc<ActiveLeases>, lease: &Arc<LeaseInner>) -> Self {
-        lease.set_storing(true);
+        lease.begin_storing();
         let first_event = lease.next_event();
         leases.timer.update([lease]);
         Self {
@@ -246,7 +243,7 @@ impl Storing {
 impl Drop for Storing {
     fn drop(&mut self) {
         let was_renewed = self.lease.next_event() != self.first_event;
-        self.lease.set_storing(false);
+        self.lease.end_storing();
         self.leases.timer.remove(&self.lease);
         // A renewal may have reached the server after the release, although its reply came first.
         if was_renewed {
@@ -341,16 +338,16 @@ async fn store_result(
 async fn release(
     leases: &ActiveLeases,
     lease: &Arc<LeaseInner>,
-    lost: Option<LostReason>,
+    Ending { lost, held_for, .. }: Ending,
     begin: Begin,
     written: &[Arc<Notify>],
 ) -> ReleaseOutcome {
     let mut claim = lease.claim.clone();
-    claim.is_contended |= lease.options.role == Role::Leader || lease.held_until_release() >= LONG_HOLD;
+    claim.is_contended |= lease.options.role == Role::Leader || held_for >= LONG_HOLD;
     let reply = release_each(leases, &claim, lease.after_release(), lease.options.ttl, begin, written).await;
     let found = match reply {
         Ok(Released::Done | Released::Unconfirmed) => {
-            return lost.map_or(ReleaseOutcome::Released, ReleaseOutcome::Lost);
+            return ReleaseOutcome::after(lost);
         }
         Ok(Released::Missing) => LostReason::Missing,
         Ok(Released::Taken) => LostReason::Taken,

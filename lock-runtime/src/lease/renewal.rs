@@ -229,7 +229,7 @@ fn apply_replies(
             None => answered = Some(lease),
         }
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken));
-        lease.apply_reply(sent, now, key_index, reply);
+        lease.apply_reply(sent, key_index, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {
             explain_loss(lease, &background);
         }
@@ -347,7 +347,7 @@ mod tests {
         assert!(backend.renewed.lock().unwrap().is_empty());
         backend.data_loss.send_modify(|count| *count += 1);
         sleep(ms(1)).await;
-        assert!(leases.iter().all(|lease| lease.remaining() > AT_ONCE));
+        assert!(leases.iter().all(|lease| lease.snapshot().remaining > AT_ONCE));
         let renewed = backend.renewed.lock().unwrap();
         let mut renewed: Vec<_> = renewed
             .iter()
@@ -397,7 +397,7 @@ mod tests {
         sleep(SECOND * 10).await;
         let count = backend.renewed.lock().unwrap().len();
         assert!((9..=11).contains(&count), "{count}");
-        assert_eq!(held.loss(), None);
+        assert_eq!(held.snapshot().validity.loss(), None);
         drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::lease::release::Until::Answered));
         sleep(SECOND * 10).await;
         assert_eq!(backend.renewed.lock().unwrap().len(), count);
@@ -409,7 +409,7 @@ mod tests {
         backend.panics.store(2, std::sync::atomic::Ordering::Relaxed);
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND));
         sleep(SECOND * 3).await;
-        assert_eq!(held.loss(), None);
+        assert_eq!(held.snapshot().validity.loss(), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -435,7 +435,10 @@ mod tests {
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND).never_renew());
         let began = Instant::now();
         held.wait_ended().await;
-        assert_eq!((held.loss(), began.elapsed()), (Some(LostReason::Expired), ms(988)));
+        assert_eq!(
+            (held.snapshot().validity.loss(), began.elapsed()),
+            (Some(LostReason::Expired), ms(988))
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -475,7 +478,7 @@ mod tests {
     async fn released_lease_is_not_renewed() {
         let (backend, manager) = MockBackend::default().manager();
         let (one, two) = (lease(&manager, &long_options()), lease(&manager, &long_options()));
-        assert!(one.start_release());
+        assert!(one.start_release().is_some());
         let background = Arc::clone(&active_leases(&manager).background);
         let renewals = Renewals {
             window: RENEWAL_WINDOW,
@@ -533,7 +536,7 @@ mod tests {
         let largest = renewed.iter().map(|(count, _)| *count).max().unwrap();
         assert!(largest < MANY / 10, "{largest} of {MANY} were renewed in one moment");
         assert!(moments.windows(2).all(|pair| pair[0] < pair[1]));
-        assert!(leases.iter().all(|lease| lease.remaining() > period * 5 / 2));
+        assert!(leases.iter().all(|lease| lease.snapshot().remaining > period * 5 / 2));
     }
 
     #[tokio::test(start_paused = true)]
@@ -570,7 +573,7 @@ mod tests {
             sleep(SECOND).await;
             assert_eq!(tasks(), one, "the tasks grow with the leases");
         }
-        assert!(leases.iter().all(|lease| lease.remaining() > SECOND));
+        assert!(leases.iter().all(|lease| lease.snapshot().remaining > SECOND));
     }
 
     #[tokio::test(start_paused = true)]
@@ -585,9 +588,13 @@ mod tests {
         let other = lease(&manager, &options);
         for _ in 0..20 {
             sleep(SECOND).await;
-            assert!(other.remaining() > SECOND * 28, "{:?}", other.remaining());
+            assert!(
+                other.snapshot().remaining > SECOND * 28,
+                "{:?}",
+                other.snapshot().remaining
+            );
         }
-        assert!(hanging.remaining() > SECOND * 28, "it was not renewed again");
+        assert!(hanging.snapshot().remaining > SECOND * 28, "it was not renewed again");
     }
 
     #[tokio::test(start_paused = true)]
@@ -596,7 +603,7 @@ mod tests {
         *backend.renewal_takes.lock().unwrap() = SECOND * 5;
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND * 12));
         sleep(SECOND * 100).await;
-        assert_eq!(held.loss(), None);
+        assert_eq!(held.snapshot().validity.loss(), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -613,7 +620,10 @@ mod tests {
         assert!(held.deadline().since(Clock::Paused.now()) > SECOND * 2);
         *backend.renewal_takes.lock().unwrap() = LONG;
         held.wait_ended().await;
-        assert_eq!((held.loss(), began.elapsed()), (Some(LostReason::MaxHold), SECOND * 4));
+        assert_eq!(
+            (held.snapshot().validity.loss(), began.elapsed()),
+            (Some(LostReason::MaxHold), SECOND * 4)
+        );
         assert_eq!(
             backend.renewed.lock().unwrap().len(),
             4,

@@ -369,7 +369,7 @@ impl LockManager {
         let (key, by) = match nesting::find_held(context, keys, resolved.mode) {
             None => return Ok(Continue(resolved)),
             Some(SurroundingLease::Covers(handle)) if is_reentrant => {
-                return match handle.inner().loss() {
+                return match handle.inner().snapshot().validity.loss() {
                     None => Ok(Break(handle)),
                     Some(reason) => Err(LockError::lost(keys.first(), reason)),
                 };

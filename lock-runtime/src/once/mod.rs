@@ -84,10 +84,10 @@ fn attach_result(body: &Body, write: &dyn Fn() -> Result<Box<RawValue>, Encoding
     let Some((lease, pending)) = pending.filter(|(_, it)| !it.is_tied.load(Ordering::Acquire)) else {
         return;
     };
-    let lease = lease.inner();
     if body.has_finished_without(lease) {
-        return lease.report_not_cached("the lease was already lost");
+        return lease.inner().report_not_cached("the lease was already lost");
     }
+    let lease = lease.inner();
     // Serializing runs user code, which may panic. So first store an error as the result. After a
     // panic, later calls get that error instead of running the body again.
     pending.set(Err("the result's `Serialize` or `Deserialize` implementation panicked"));

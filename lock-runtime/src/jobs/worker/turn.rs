@@ -21,7 +21,7 @@ use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::state::LeaseInner;
+use crate::lease::state::{LeaseInner, Stop};
 use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller, LeaseOptions, OnLost, Role};
 use crate::sync::Mutex;
@@ -252,8 +252,11 @@ impl Turn {
     }
 
     fn loss(&self) -> Option<LostReason> {
-        let stopped = self.is_stopped.load(Ordering::Acquire).then_some(LostReason::Shutdown);
-        stopped.or_else(|| self.lock.get()?.0.inners().find_map(LeaseInner::recorded_loss))
+        if self.is_stopped.load(Ordering::Acquire) {
+            return Some(LostReason::Shutdown);
+        }
+        let (lock, _) = self.lock.get()?;
+        lock.inners().find_map(|lease| lease.snapshot().validity.loss())
     }
 
     /// Returns true if the end of a grace period may have stopped the body.
@@ -289,8 +292,9 @@ impl Runner for Turn {
 
     fn record_success(&self) {
         // The output of a body with `"continue"` stands, but it may only be its answer to the stop.
-        let has_given_up =
-            |(lock, on_lost): &(Lease, OnLost)| !on_lost.drops_body() && lock.inners().any(LeaseInner::is_stop_noticed);
+        let has_given_up = |(lock, on_lost): &(Lease, OnLost)| {
+            !on_lost.drops_body() && lock.inners().any(|lease| lease.snapshot().stop == Stop::Noticed)
+        };
         if !self.lock.get().is_some_and(has_given_up) {
             self.lease.record_success();
         }

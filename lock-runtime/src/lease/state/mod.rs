@@ -1,9 +1,18 @@
-//! The state of one lease: held, lost or ended. `ARCHITECTURE.md` shows every transition.
+//! [`LeaseInner`]: one held lock.
 //!
-//! A loss takes two steps. It is first *recorded*, which only changes the state. It is then
-//! *reported* by [`LeaseInner::report_loss`], which wakes the body and writes a log line.
+//! Three things change while a lease lives, each by rules of its own:
+//!
+//! - its phase: held, lost, storing a result, or released ([`lifecycle`]);
+//! - whether the library has stopped the work under it ([`Stop`]);
+//! - when it is renewed next ([`renewals`]).
+//!
+//! Read the first two with [`LeaseInner::snapshot`], which changes nothing. Every change of the
+//! phase goes through [`LeaseInner::change`], which also reports a loss.
 
+mod lifecycle;
+mod new_lease;
 mod renewals;
+mod snapshot;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,6 +23,10 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use self::lifecycle::{Event, Lifecycle, Loss, Phase};
+pub(crate) use self::new_lease::{HandOffBudget, NewLease, deadline, next_renewal};
+use self::renewals::Renewal;
+pub(crate) use self::snapshot::{Snapshot, Stop, Validity};
 use crate::backend::{AfterRelease, Claim};
 use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::runtime::Alarm;
@@ -29,23 +42,6 @@ use crate::shield::scope::ShieldToken;
 use crate::sync::Mutex;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldMetrics;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LeaseState {
-    Held,
-    Lost(LostReason),
-    /// Released while it was valid.
-    Ended,
-}
-
-impl LeaseState {
-    pub(crate) fn loss(self) -> Option<LostReason> {
-        match self {
-            Self::Lost(reason) => Some(reason),
-            Self::Held | Self::Ended => None,
-        }
-    }
-}
 
 /// One held lock, shared by its `LeaseHandle`s, its [`Lease`](crate::lease::Lease) clones, and the
 /// timer that renews it. Fields that most leases leave empty are boxed, because a process may hold
@@ -64,11 +60,12 @@ pub(crate) struct LeaseInner {
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,
     /// See [`NewLease::place`].
     pub(crate) place: BootInstant,
+    /// The number of `LeaseHandle`s that keep the lease held.
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
     is_used: AtomicBool,
     /// The mutable state of the lease. User code never runs while this mutex is locked.
-    progress: Mutex<Progress>,
+    state: Mutex<State>,
     /// Holds the body's result until it is cached. A call with `once` sets this field before its
     /// body starts.
     #[cfg(feature = "once")]
@@ -93,96 +90,43 @@ struct Signals {
     renewals: watch::Sender<Option<String>>,
 }
 
-/// How far [`LeaseInner::stop`] has got.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stop {
-    NotRequested,
-    /// A body that blocks its thread may still finish its work. It has the lock, so that counts.
-    Requested,
-    /// The lease has looked lost to somebody, so the body may have left its work unfinished.
-    Noticed,
-}
-
-struct Progress {
-    state: LeaseState,
-    /// See [`LeaseInner::lost_key`].
-    lost_key_index: usize,
-    /// True once the release has started. This is separate from `state`, because a lost lease is
-    /// also released, but stays `Lost`.
-    is_released: bool,
-    /// True while the release stores a result. The lease has ended for its holder, but is still
-    /// renewed, so that no other call runs the body meanwhile.
-    is_storing: bool,
+struct State {
+    lifecycle: Lifecycle,
     stop: Stop,
-    /// The lease is valid until this moment. Only a confirmed renewal extends the deadline.
-    deadline: BootInstant,
-    /// When `max_hold` ends, or `NEVER` if it is not set.
-    max_end: BootInstant,
-    next_renewal: BootInstant,
-    is_renewing: bool,
+    renewal: Renewal,
+    /// Counts this lease as failing in the outage log, from a failed renewal until the next
+    /// successful one.
+    failing: Option<Box<FailureGuard>>,
+    /// When the last body under the lease returned. A later expiry is no loss, because the work is
+    /// done.
+    finished_at: Option<BootInstant>,
     /// The number of ties whose transaction may still commit.
     ties: u32,
-    /// Counts this lease as failing in the outage log. It is `Some` from a failed renewal until the
-    /// next successful one.
-    failing: Option<Box<FailureGuard>>,
-    /// The time at which the body finished or the release started, or `NEVER` before that.
-    finished_at: BootInstant,
-    /// Makes a shutdown wait for this lease, up to the grace period. Set to `None` when the release
-    /// starts or a loss is reported.
-    held: Option<TaskTrackerToken>,
-    /// Makes a shutdown wait briefly after the grace period, so that the body can be dropped. Set
-    /// to `None` when the release starts, but not on a loss.
+    /// `None` once the lease is lost, or its release is under way.
+    while_held: Option<WhileHeld>,
+    /// Makes a shutdown wait briefly after its grace period, so that the body can be dropped. A
+    /// lost lease keeps this until its release is under way.
     unreleased: Option<TaskTrackerToken>,
-    /// While this token exists, a future inside `shield(…)` keeps running even if it is cancelled.
-    /// The release clears the token.
+}
+
+/// What lasts only as long as a lease is held. Drop it outside of the lease's mutex.
+struct WhileHeld {
+    /// Makes a shutdown wait for this lease, up to the grace period.
+    _grace: TaskTrackerToken,
+    /// Keeps the future of a dropped `shield` running.
     shield: Option<ShieldToken>,
     /// See [`LeaseInner::keep_alarm`].
     alarm: Option<Alarm>,
 }
 
-impl Progress {
-    /// Returns the state at `now`. Records a loss if the deadline or `max_hold` has passed.
-    fn state_at(&mut self, now: BootInstant) -> LeaseState {
-        if now >= self.max_end && self.max_end <= self.deadline {
-            self.record_loss(LostReason::MaxHold);
-        } else if now >= self.deadline {
-            self.record_loss(LostReason::Expired);
-        }
-        self.state
-    }
-
-    fn visible_state(&self) -> LeaseState {
-        match self.state {
-            LeaseState::Held | LeaseState::Ended if self.stop != Stop::NotRequested => {
-                LeaseState::Lost(LostReason::Shutdown)
-            }
-            state => state,
-        }
-    }
-
-    fn is_renewed_at(&mut self, now: BootInstant) -> bool {
-        self.state_at(now) == LeaseState::Held || self.is_storing
-    }
-
-    /// Changes the state to `Lost`, without waking a task or logging. A lease that is already lost
-    /// or has ended keeps its state.
-    fn record_loss(&mut self, reason: LostReason) {
-        self.is_storing = false;
-        if self.state == LeaseState::Held {
-            self.state = LeaseState::Lost(reason);
-        }
-    }
-
-    fn finished_at_or_now(&self, clock: Clock) -> BootInstant {
-        if self.finished_at == BootInstant::NEVER {
-            return clock.now();
-        }
-        self.finished_at
-    }
-
-    fn schedule_renewal(&mut self, at: BootInstant) {
-        self.next_renewal = self.next_renewal.min(at);
-    }
+/// The state of a lease at the moment when its release began.
+#[derive(Clone, Copy)]
+pub(crate) struct Ending {
+    pub(crate) lost: Option<LostReason>,
+    /// True if a tied transaction may still commit.
+    pub(crate) is_tied: bool,
+    /// From the grant until the end of the body.
+    pub(crate) held_for: Duration,
 }
 
 impl LeaseInner {
@@ -193,24 +137,24 @@ impl LeaseInner {
         clock: Clock,
         telemetry: Telemetry,
     ) -> Self {
-        let max_end = options.max_hold.map(|max| grant.granted_at.plus(max));
-        let progress = Progress {
-            state: LeaseState::Held,
-            lost_key_index: 0,
-            is_released: false,
-            is_storing: false,
+        debug_assert!(
+            grant.deadline < grant.granted_at.plus(options.ttl),
+            "a lease counts from before its request"
+        );
+        let max_end = options.max_hold.map(|max_hold| grant.granted_at.plus(max_hold));
+        let state = State {
+            lifecycle: Lifecycle::new(grant.deadline, max_end),
             stop: Stop::NotRequested,
-            deadline: grant.deadline,
-            max_end: max_end.unwrap_or(BootInstant::NEVER),
-            next_renewal: grant.next_renewal,
-            is_renewing: false,
-            ties: 0,
+            renewal: Renewal::planned_for(Some(grant.next_renewal).filter(|at| *at != BootInstant::NEVER)),
             failing: None,
-            finished_at: BootInstant::NEVER,
-            held: Some(context.held_leases.token()),
+            finished_at: None,
+            ties: 0,
+            while_held: Some(WhileHeld {
+                _grace: context.held_leases.token(),
+                shield: None,
+                alarm: None,
+            }),
             unreleased: Some(context.tasks.token()),
-            shield: None,
-            alarm: None,
         };
         Self {
             claim: grant.claim,
@@ -226,12 +170,30 @@ impl LeaseInner {
             telemetry,
             handles: AtomicU32::new(1),
             is_used: AtomicBool::new(false),
-            progress: Mutex::new(progress),
+            state: Mutex::new(state),
             #[cfg(feature = "once")]
             result: OnceLock::new(),
             timer: OnceLock::new(),
             signals: OnceLock::new(),
             body_waker: AtomicWaker::new(),
+        }
+    }
+}
+
+// Reading. None of these changes the lease, wakes a task or logs.
+impl LeaseInner {
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        self.snapshot_of(&self.state.lock())
+    }
+
+    /// Reads the clock under the mutex, as [`apply_reply`](Self::apply_reply) does. So a lease that
+    /// has looked expired to anybody is never extended.
+    fn snapshot_of(&self, state: &State) -> Snapshot {
+        let now = self.clock.now();
+        Snapshot {
+            validity: state.lifecycle.phase_at(now).into(),
+            stop: state.stop,
+            remaining: state.lifecycle.remaining_at(now),
         }
     }
 
@@ -241,161 +203,48 @@ impl LeaseInner {
 
     /// Returns the key that a renewal has found gone or taken, and otherwise the first one.
     pub(crate) fn lost_key(&self) -> &Key {
-        &self.claim.keys.all()[self.progress.lock().lost_key_index]
+        let loss = self.state.lock().lifecycle.recorded_phase().loss();
+        &self.claim.keys.all()[loss.map_or(0, |loss| loss.key_index)]
     }
 
     pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
         LockError::lost(self.lost_key(), reason)
     }
 
-    /// Returns the current state. If the deadline has passed, the state becomes `Lost`, but no task
-    /// is woken and nothing is logged. The renewal task calls [`report_loss`](Self::report_loss)
-    /// for that.
-    pub(crate) fn state(&self) -> LeaseState {
-        self.progress.lock().state_at(self.clock.now())
+    /// Returns true if the release has started, and does not need renewals to store a result.
+    pub(crate) fn is_released(&self) -> bool {
+        matches!(self.state.lock().lifecycle.recorded_phase(), Phase::Released(_))
     }
 
-    pub(crate) fn loss(&self) -> Option<LostReason> {
-        self.state().loss()
+    pub(crate) fn deadline(&self) -> BootInstant {
+        self.state.lock().lifecycle.deadline()
     }
 
-    /// Stops the body, and tells the code that still uses this lease, such as a blocking closure.
-    /// The lease is renewed until that code has ended, but looks lost to it.
-    pub(crate) fn stop(&self) {
-        let mut progress = self.progress.lock();
-        if !progress.is_released && progress.stop == Stop::NotRequested {
-            progress.stop = Stop::Requested;
-        }
-        drop(progress);
-        self.signals().ended.notify_waiters();
-        self.body_waker.wake();
-    }
-
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.progress.lock().stop != Stop::NotRequested
-    }
-
-    #[cfg(feature = "queue")]
-    pub(crate) fn is_stop_noticed(&self) -> bool {
-        self.progress.lock().stop == Stop::Noticed
-    }
-
-    /// Returns the state that [`Lease`](super::Lease) shows to the application. A stop counts as
-    /// noticed from then on.
-    pub(crate) fn visible_state(&self) -> LeaseState {
-        let mut progress = self.progress.lock();
-        progress.state_at(self.clock.now());
-        if progress.stop == Stop::Requested {
-            progress.stop = Stop::Noticed;
-        }
-        progress.visible_state()
-    }
-
-    /// Like [`visible_state`](Self::visible_state), but reads no clock and notices no stop.
-    pub(crate) fn looks_lost(&self) -> bool {
-        self.progress.lock().visible_state().loss().is_some()
-    }
-
-    /// Returns the state in which a body has ended at `now`.
-    ///
-    /// The end of a shutdown's grace period fails calls and leases one by one. A body that ends
-    /// because of one of those must count as stopped, even if the shutdown has not reached its own
-    /// lease yet.
-    fn state_at_end(&self, progress: &mut Progress, now: BootInstant) -> LeaseState {
-        if progress.state_at(now) == LeaseState::Held && self.context.is_closed_to(self.options.body) {
-            progress.record_loss(LostReason::Shutdown);
-        }
-        progress.state
-    }
-
-    /// Records that a body has finished. Returns the reason if the lease was lost by then.
-    ///
-    /// If no other call shares the lease, an expiry between now and the release does not count as a
-    /// loss, because the work is already done.
-    pub(crate) fn finish(&self) -> Option<LostReason> {
-        let now = self.clock.now();
-        let mut progress = self.progress.lock();
-        if self.handles.load(Ordering::Acquire) == 1 {
-            progress.finished_at = now;
-        }
-        let stopped = (progress.stop == Stop::Noticed).then_some(LostReason::Shutdown);
-        self.state_at_end(&mut progress, now).loss().or(stopped)
-    }
-
-    /// Like [`loss`](Self::loss), but does not read the clock, so it returns only a loss that is
-    /// already recorded.
-    pub(crate) fn recorded_loss(&self) -> Option<LostReason> {
-        self.progress.lock().state.loss()
-    }
-
-    pub(crate) fn remaining(&self) -> Duration {
-        let now = self.clock.now();
-        let mut progress = self.progress.lock();
-        match progress.state_at(now) {
-            LeaseState::Held => progress.deadline.min(progress.max_end).since(now),
-            LeaseState::Lost(_) | LeaseState::Ended => Duration::ZERO,
-        }
-    }
-
-    pub(crate) fn held_until_release(&self) -> Duration {
-        self.progress
-            .lock()
-            .finished_at_or_now(self.clock)
-            .since(self.granted_at)
+    /// Returns the time at which the last successful acquire or renewal was sent, minus the
+    /// allowance for clock drift.
+    pub(crate) fn last_confirmed(&self) -> BootInstant {
+        BootInstant::from_nanos(self.deadline().as_nanos().saturating_sub(nanos(self.options.ttl)))
     }
 
     pub(crate) fn held_for(&self) -> Duration {
         self.clock.now().since(self.granted_at)
     }
 
-    /// Records that a body or a guard uses the lease from now on. The lease keeps `shield` while it
-    /// is held.
-    pub(crate) fn begin_use(&self, shield: Option<ShieldToken>) {
-        self.set_used(true);
-        if shield.is_some() {
-            let mut progress = self.progress.lock();
-            if progress.held.is_some() {
-                progress.shield = shield;
-            }
-        }
-    }
-
-    /// Keeps `alarm` set for as long as the lease is held, in place of any earlier one.
-    pub(crate) fn keep_alarm(&self, alarm: Alarm) {
-        let mut progress = self.progress.lock();
-        if progress.held.is_some() {
-            let earlier = progress.alarm.replace(alarm);
-            drop(progress);
-            drop(earlier);
-        }
-    }
-
-    fn is_used(&self) -> bool {
-        self.is_used.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set_used(&self, is_used: bool) {
-        self.is_used.store(is_used, Ordering::Release);
-    }
-
+    /// Returns what the release leaves behind: the rest of `hold_at_least`, if there is one.
     pub(crate) fn after_release(&self) -> AfterRelease {
-        self.remaining_min_hold()
-            .map_or(AfterRelease::Nothing, AfterRelease::TakenFor)
+        let Some(hold_at_least) = self.options.hold_at_least else {
+            return AfterRelease::Nothing;
+        };
+        let rest = hold_at_least.saturating_sub(self.held_for());
+        // If no body ran, keeping the lock would make other replicas skip work that nobody has done.
+        if rest.is_zero() || !self.is_used.load(Ordering::Acquire) {
+            return AfterRelease::Nothing;
+        }
+        AfterRelease::TakenFor(rest)
     }
 
-    /// Returns how much longer `hold_at_least` keeps the lock held, or `None` if the option is not
-    /// set or its time is over.
-    ///
-    /// Also returns `None` if no body ran (`is_used` is false). Keeping the lock would then make
-    /// other replicas skip work that nobody has done.
-    pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
-        let min_hold = self.options.hold_at_least.filter(|_| self.is_used())?;
-        Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
-    }
-
-    /// Returns a future that resolves when the lease is lost or released. It misses an end that
-    /// happened before it was created, so create it first, then check [`loss`](Self::loss), and
-    /// then await it.
+    /// Returns a future that resolves when the lease is lost, stopped or released. It misses what
+    /// happened before it was created, so create it first, then take a snapshot, and then await it.
     pub(crate) fn wait_ended(&self) -> tokio::sync::futures::Notified<'_> {
         self.signals().ended.notified()
     }
@@ -403,18 +252,161 @@ impl LeaseInner {
     fn signals(&self) -> &Signals {
         self.signals.get_or_init(Box::default)
     }
+}
 
-    fn announce(&self, failure: Option<String>) {
-        if let Some(signals) = self.signals.get() {
-            signals.renewals.send_replace(failure);
+// Changes of the phase.
+impl LeaseInner {
+    /// Calls `change` under the mutex. If that loses the lease, reports the loss.
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let was_held = state.lifecycle.recorded_phase() == Phase::Held;
+        let output = change(&mut state);
+        let phase = state.lifecycle.recorded_phase();
+        debug_assert!(was_held || phase != Phase::Held, "a lease is never held again");
+        if !phase.is_renewed() {
+            state.failing = None;
+        }
+        if was_held && let Some(loss) = phase.loss() {
+            let while_held = state.while_held.take();
+            drop(state);
+            drop(while_held);
+            self.report_loss(loss);
+        }
+        output
+    }
+
+    /// Wakes the body and all tasks that wait for the loss, and writes a log line.
+    fn report_loss(&self, loss: Loss) {
+        self.announce_end();
+        self.body_waker.wake();
+        // Log last, because the tracing subscriber may be slow.
+        if let Some(suppressed) = self.context.warnings.admit(Warning::LeaseLost) {
+            self.telemetry
+                .lost(self.lost_key(), self.fence, loss.reason, self.held_for(), suppressed);
         }
     }
 
     fn announce_end(&self) {
         if let Some(signals) = self.signals.get() {
             signals.ended.notify_waiters();
+            signals.renewals.send_replace(None);
         }
-        self.announce(None);
+    }
+
+    pub(crate) fn mark_lost(&self, reason: LostReason) {
+        self.change(|state| state.lifecycle.apply(Event::Lose(reason.into())));
+    }
+
+    /// Records that a body has returned. Returns the reason if it has done so without the lease.
+    pub(crate) fn finish(&self) -> Option<LostReason> {
+        let now = self.clock.now();
+        self.change(|state| {
+            // Another handle may be for work that goes on.
+            if self.handles.load(Ordering::Acquire) == 1 {
+                state.finished_at = Some(now);
+            }
+            self.record_end_of_work(state, now);
+            match state.lifecycle.recorded_phase().loss() {
+                Some(loss) => Some(loss.reason),
+                None if state.stop == Stop::Noticed => Some(LostReason::Shutdown),
+                None => None,
+            }
+        })
+    }
+
+    /// Records the loss if the lease was over for work that ended at `ended`.
+    fn record_end_of_work(&self, state: &mut State, ended: BootInstant) {
+        state.lifecycle.advance_to(ended);
+        // The end of a shutdown's grace period fails calls and leases one by one. A body that ends
+        // because of one of those must count as stopped, even if the shutdown has not reached its
+        // own lease yet.
+        if state.lifecycle.recorded_phase() == Phase::Held && self.context.is_closed_to(self.options.body) {
+            state.lifecycle.apply(Event::Lose(LostReason::Shutdown.into()));
+        }
+    }
+
+    /// Marks the lease as released, which ends renewals. Returns `Some` only to the first caller,
+    /// who must then release the lock, and call [`release_started`](Self::release_started).
+    pub(crate) fn start_release(&self) -> Option<Ending> {
+        let ending = self.change(|state| {
+            if state.lifecycle.recorded_phase().has_begun_release() {
+                return None;
+            }
+            let ended = state.finished_at.unwrap_or_else(|| self.clock.now());
+            self.record_end_of_work(state, ended);
+            state.lifecycle.apply(Event::Release);
+            Some(Ending {
+                lost: state.lifecycle.recorded_phase().loss().map(|loss| loss.reason),
+                is_tied: state.ties > 0,
+                held_for: ended.since(self.granted_at),
+            })
+        })?;
+        self.announce_end();
+        Some(ending)
+    }
+
+    /// Tells a shutdown that it no longer needs to wait for this lease. Call this only after the
+    /// release has been added to `context.tasks`. Otherwise the shutdown could see neither the
+    /// lease nor its release, and stop the background thread too early.
+    pub(crate) fn release_started(&self) {
+        let mut state = self.state.lock();
+        debug_assert!(
+            state.lifecycle.recorded_phase() != Phase::Held,
+            "a shutdown waits for each lease that is held"
+        );
+        let while_held = state.while_held.take();
+        let unreleased = state.unreleased.take();
+        drop(state);
+        drop(while_held);
+        drop(unreleased);
+    }
+}
+
+// The work under the lease.
+impl LeaseInner {
+    /// Records that a body or a guard uses the lease from now on. The lease keeps `shield` while it
+    /// is held.
+    pub(crate) fn begin_use(&self, shield: Option<ShieldToken>) {
+        self.set_used(true);
+        if shield.is_some()
+            && let Some(while_held) = &mut self.state.lock().while_held
+        {
+            while_held.shield = shield;
+        }
+    }
+
+    pub(crate) fn set_used(&self, is_used: bool) {
+        self.is_used.store(is_used, Ordering::Release);
+    }
+
+    /// Keeps `alarm` set for as long as the lease is held, in place of any earlier one.
+    pub(crate) fn keep_alarm(&self, alarm: Alarm) {
+        let cancelled = match &mut self.state.lock().while_held {
+            Some(while_held) => while_held.alarm.replace(alarm),
+            None => Some(alarm),
+        };
+        drop(cancelled);
+    }
+
+    /// Stops the body, and tells the code that still uses this lease, such as a blocking closure.
+    /// The lease is renewed until that code has ended, but looks lost to it.
+    pub(crate) fn stop(&self) {
+        let mut state = self.state.lock();
+        if state.stop == Stop::NotRequested && !state.lifecycle.recorded_phase().has_begun_release() {
+            state.stop = Stop::Requested;
+        }
+        drop(state);
+        self.signals().ended.notify_waiters();
+        self.body_waker.wake();
+    }
+
+    /// Returns the validity for code that will act on it. A stop counts as noticed from then on.
+    pub(crate) fn show(&self) -> Validity {
+        let mut state = self.state.lock();
+        if state.stop == Stop::Requested {
+            state.stop = Stop::Noticed;
+        }
+        self.snapshot_of(&state).apparent()
     }
 
     /// Counts a new tie, and returns the fencing token that it must present to the server.
@@ -423,11 +415,11 @@ impl LeaseInner {
     /// off, and a lease that may have been handed off gets a token that the server rejects.
     #[cfg(feature = "postgres")]
     pub(crate) fn begin_tie(&self) -> Fence {
-        let mut progress = self.progress.lock();
-        progress.ties = progress.ties.saturating_add(1);
+        let mut state = self.state.lock();
+        state.ties = state.ties.saturating_add(1);
         match &self.hand_offs {
             None => self.fence,
-            Some(_) if progress.is_released => Fence::from(0),
+            Some(_) if state.lifecycle.recorded_phase().has_begun_release() => Fence::from(0),
             Some(budget) => budget.first,
         }
     }
@@ -435,40 +427,9 @@ impl LeaseInner {
     /// Records that the only transaction of a tie has committed.
     #[cfg(feature = "__sqlx")]
     pub(crate) fn end_tie(&self) {
-        self.progress.lock().ties -= 1;
-    }
-
-    pub(crate) fn is_tied(&self) -> bool {
-        self.progress.lock().ties > 0
-    }
-
-    pub(crate) fn mark_lost(&self, reason: LostReason) {
-        self.progress.lock().record_loss(reason);
-        self.report_loss();
-    }
-
-    /// Reports a recorded loss, at most once. This wakes the body and all tasks that wait for the
-    /// loss, and writes a log line.
-    pub(crate) fn report_loss(&self) {
-        let mut progress = self.progress.lock();
-        let Some(reason) = progress.state.loss() else {
-            return;
-        };
-        let Some(held) = progress.held.take() else {
-            return;
-        };
-        progress.failing = None;
-        let shield = progress.shield.take();
-        let alarm = progress.alarm.take();
-        drop(progress);
-        drop((held, shield, alarm));
-        self.announce_end();
-        self.body_waker.wake();
-        // Log last, because the tracing subscriber may be slow.
-        if let Some(suppressed) = self.context.warnings.admit(Warning::LeaseLost) {
-            self.telemetry
-                .lost(self.lost_key(), self.fence, reason, self.held_for(), suppressed);
-        }
+        let mut state = self.state.lock();
+        debug_assert!(state.ties > 0, "each tie ends at most once");
+        state.ties -= 1;
     }
 
     /// Returns true if the release will cache a result.
@@ -479,9 +440,20 @@ impl LeaseInner {
         }
         false
     }
+}
+
+#[cfg(feature = "once")]
+impl LeaseInner {
+    /// Resumes the renewals of a released lease, unless it was lost.
+    pub(crate) fn begin_storing(&self) {
+        self.change(|state| state.lifecycle.apply(Event::BeginStoring));
+    }
+
+    pub(crate) fn end_storing(&self) {
+        self.change(|state| state.lifecycle.apply(Event::EndStoring));
+    }
 
     /// Warns that the body's result may not have been cached.
-    #[cfg(feature = "once")]
     pub(crate) fn report_not_cached(&self, reason: &str) {
         if let Some(suppressed) = self.context.warnings.admit(Warning::NotCached) {
             self.telemetry.not_cached(self.key(), reason, suppressed);
@@ -489,138 +461,11 @@ impl LeaseInner {
     }
 
     /// Returns the result that a tied transaction has stored, if the server has confirmed that.
-    #[cfg(feature = "once")]
     pub(crate) fn committed_result(&self) -> Option<crate::once::record::CachedValue> {
-        let (key, json) = (self.key().clone(), self.result.get()?.committed.get()?.clone());
+        let json = self.result.get()?.committed.get()?.clone();
+        let key = self.key().clone();
         Some(crate::once::record::CachedValue { key, json })
     }
-
-    /// Marks the lease as released, which ends renewals. Returns true only for the first caller,
-    /// who must then release the lock.
-    pub(crate) fn start_release(&self) -> bool {
-        let mut progress = self.progress.lock();
-        if std::mem::replace(&mut progress.is_released, true) {
-            return false;
-        }
-        let now = progress.finished_at_or_now(self.clock);
-        progress.finished_at = now;
-        // Leave an expired lease unchanged, so that it is reported as lost below.
-        if self.state_at_end(&mut progress, now) == LeaseState::Held {
-            progress.state = LeaseState::Ended;
-        }
-        progress.failing = None;
-        drop(progress);
-        self.announce_end();
-        self.report_loss();
-        true
-    }
-
-    /// Resumes the renewals of a released lease that was not lost, or ends them again.
-    #[cfg(feature = "once")]
-    pub(crate) fn set_storing(&self, is_storing: bool) {
-        let mut progress = self.progress.lock();
-        progress.is_storing = is_storing && progress.state == LeaseState::Ended;
-        // `max_hold` limits the body, which has ended.
-        progress.max_end = BootInstant::NEVER;
-        progress.failing = None;
-    }
-
-    /// Tells a shutdown that it no longer needs to wait for this lease. Call this only after the
-    /// release has been added to `context.tasks`. Otherwise the shutdown could see neither the
-    /// lease nor its release, and stop the background thread too early.
-    pub(crate) fn release_started(&self) {
-        let mut progress = self.progress.lock();
-        let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
-        let alarm = progress.alarm.take();
-        drop(progress);
-        drop((tokens, alarm));
-    }
-
-    /// Returns the time at which the renewal task must next check this lease.
-    pub(crate) fn next_event(&self) -> BootInstant {
-        let progress = self.progress.lock();
-        let state = if progress.is_storing {
-            LeaseState::Held
-        } else {
-            progress.state
-        };
-        let end = progress.deadline.min(progress.max_end);
-        match state {
-            LeaseState::Held if progress.is_renewing => end,
-            LeaseState::Held => progress.next_renewal.min(end),
-            // `held` is still `Some`, which means that the loss has not been reported yet. Return a
-            // time in the past, so that the renewal task reports it immediately.
-            LeaseState::Lost(_) if progress.held.is_some() => BootInstant::from_nanos(0),
-            LeaseState::Lost(_) | LeaseState::Ended => BootInstant::NEVER,
-        }
-    }
-
-    /// Returns true if the release has started, and does not need renewals to store a result.
-    pub(crate) fn is_released(&self) -> bool {
-        let progress = self.progress.lock();
-        progress.is_released && !progress.is_storing
-    }
-
-    /// Returns the time at which the last successful acquire or renewal was sent, minus the
-    /// allowance for clock drift.
-    pub(crate) fn last_confirmed(&self) -> BootInstant {
-        BootInstant::from_nanos(self.deadline().as_nanos().saturating_sub(nanos(self.options.ttl)))
-    }
-
-    pub(crate) fn deadline(&self) -> BootInstant {
-        self.progress.lock().deadline
-    }
-}
-
-pub(crate) struct NewLease {
-    pub(crate) claim: Claim,
-    pub(crate) fence: Fence,
-    /// The lease is valid before this moment.
-    pub(crate) deadline: BootInstant,
-    pub(crate) next_renewal: BootInstant,
-    /// When the grant or hand-off arrived. `AcquireCall::start_lease` replaces it with the time at
-    /// which the call takes the lease.
-    pub(crate) granted_at: BootInstant,
-    /// `None` allows no hand-off: the lease is released to the backend.
-    pub(crate) hand_offs: Option<Box<HandOffBudget>>,
-    /// The time of the place in a wait queue that becomes vacant if the body is cancelled, or
-    /// `NEVER`.
-    pub(crate) place: BootInstant,
-}
-
-/// Limits how often a lease may be handed to waiters of this process.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct HandOffBudget {
-    /// The number of hand-offs left. Each one needs a new fencing token, and the server reserved
-    /// only a limited number when it granted the lock.
-    pub(crate) left: u64,
-    /// The grant's first fencing token. The server knows the lock by it, because it sees no
-    /// hand-off.
-    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only a tie needs it"))]
-    pub(crate) first: Fence,
-    /// When the reserved fencing tokens were requested. A call that began later gets no hand-off:
-    /// the server may have lost the lock and issued a larger token before that call began.
-    pub(crate) requested_at: BootInstant,
-    /// Hand-offs stop at this time, so that other processes get a chance to acquire the lock.
-    pub(crate) until: BootInstant,
-}
-
-/// Returns the deadline of a lease requested at `sent`. That is `sent + ttl`, minus 1% of the ttl
-/// for clock drift and 2 ms for clock resolution. See the Redis documentation, "Distributed locks".
-pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
-    const GRAIN: u64 = 2_000_000;
-    let ttl = nanos(ttl);
-    sent.plus_nanos(ttl.saturating_sub(ttl / 100 + GRAIN))
-}
-
-/// Returns the time of the next renewal. The time is moved earlier by up to a tenth of the renewal
-/// interval, so that leases granted together are not always renewed together.
-pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootInstant {
-    options.renew_every.map_or(BootInstant::NEVER, |period| {
-        let period = nanos(period);
-        let early = fastrand::u64(0..=period / 10);
-        sent.plus_nanos(period - early)
-    })
 }
 
 #[cfg(test)]

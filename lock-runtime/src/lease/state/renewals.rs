@@ -1,39 +1,97 @@
 //! What the renewal task does to the state of a lease.
+//!
+//! ```text
+//!               plan                  begin_renewal
+//! Unplanned ───────────► DueAt ──────────────────────────► InFlight
+//!     ▲                    ▲                                  │
+//!     │                    └─────────── end_renewal ──────────┤
+//!     └───────── end_renewal, if renewal is turned off ───────┘
+//! ```
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::{LeaseInner, deadline, next_renewal};
+use super::lifecycle::{Event, Loss};
+use super::{LeaseInner, State, deadline, next_renewal};
 use crate::backend::{BackendErrorKind, BackendResult, Renewed};
 use crate::background::clock::BootInstant;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::error::LostReason;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewal {
+    /// Renewal is turned off, and nobody has called `extend`.
+    Unplanned,
+    DueAt(BootInstant),
+    /// `next` is planned by the reply, or by whoever asks for another renewal meanwhile.
+    InFlight {
+        next: Option<BootInstant>,
+    },
+}
+
+impl Renewal {
+    pub(super) fn planned_for(due: Option<BootInstant>) -> Self {
+        due.map_or(Self::Unplanned, Self::DueAt)
+    }
+
+    /// Makes a renewal due at `at`, unless one is due earlier.
+    fn plan(&mut self, at: BootInstant) {
+        match self {
+            Self::Unplanned => *self = Self::DueAt(at),
+            Self::InFlight { next: next @ None } => *next = Some(at),
+            Self::DueAt(due) | Self::InFlight { next: Some(due) } => *due = at.min(*due),
+        }
+    }
+}
+
+/// What a reply to a renewal has done, apart from a loss.
+enum Applied {
+    /// `margin` is the time that the lease had left.
+    Extended {
+        margin: Duration,
+    },
+    Failed {
+        reason: String,
+    },
+    Nothing,
+}
+
 impl LeaseInner {
-    /// Starts a renewal if one is due at `now`, or soon after. If this returns true, call
-    /// [`end_renewal`](Self::end_renewal) after the request.
+    /// Returns the time at which the renewal task must next look at this lease.
+    pub(crate) fn next_event(&self) -> BootInstant {
+        let state = self.state.lock();
+        if !state.lifecycle.recorded_phase().is_renewed() {
+            return BootInstant::NEVER;
+        }
+        let (end, _) = state.lifecycle.end();
+        match state.renewal {
+            Renewal::DueAt(due) => due.min(end),
+            Renewal::Unplanned | Renewal::InFlight { .. } => end,
+        }
+    }
+
+    /// Loses the lease if its time is over. Otherwise starts a renewal if one is due at `now`, or
+    /// soon after. If this returns true, call [`end_renewal`](Self::end_renewal) after the request.
     #[must_use]
     pub(crate) fn begin_renewal(&self, now: BootInstant) -> bool {
         let early = self.options.renew_every.map_or(Duration::ZERO, |period| {
             (period / 10).min(self.context.capabilities.renewal_window())
         });
-        let mut progress = self.progress.lock();
-        if !progress.is_renewed_at(now) {
-            drop(progress);
-            self.report_loss();
+        let began = self.change(|state| {
+            state.lifecycle.advance_to(now);
+            match state.renewal {
+                Renewal::DueAt(due) if due <= now.plus(early) && state.lifecycle.recorded_phase().is_renewed() => {
+                    state.renewal = Renewal::InFlight { next: None };
+                    Some(due)
+                }
+                _ => None,
+            }
+        });
+        let Some(due) = began else {
             return false;
-        }
-        if progress.is_renewing || now.plus(early) < progress.next_renewal {
-            return false;
-        }
-        progress.is_renewing = true;
-        // Reset `next_renewal` to `NEVER` now, not when the reply arrives. `renew_now` may set
-        // `next_renewal` while the request is in flight, and a later reset would erase that
-        // renewal.
-        let planned = std::mem::replace(&mut progress.next_renewal, BootInstant::NEVER);
-        drop(progress);
-        let late = now.since(planned);
+        };
+        let late = now.since(due);
         if late > self.options.ttl / 10 && self.context.late_renewals.lock().is_due(now) {
             let held = self.context.held_leases.len();
             self.telemetry.renewal_late(self.key(), late, held);
@@ -41,9 +99,18 @@ impl LeaseInner {
         true
     }
 
+    /// Marks the renewal as finished. If no reply has planned the next one, it is due at once.
+    pub(crate) fn end_renewal(&self) {
+        let without_reply = self.options.renew_every.map(|_| self.clock.now());
+        let mut state = self.state.lock();
+        if let Renewal::InFlight { next } = state.renewal {
+            state.renewal = Renewal::planned_for(next.or(without_reply));
+        }
+    }
+
     pub(crate) fn renew_now(&self, now: BootInstant) {
         if self.options.renew_every.is_some() {
-            self.progress.lock().schedule_renewal(now);
+            self.state.lock().renewal.plan(now);
         }
     }
 
@@ -51,17 +118,13 @@ impl LeaseInner {
     /// `Signals::renewals`.
     pub(crate) fn request_renewal(&self, now: BootInstant) -> watch::Receiver<Option<String>> {
         let replies = self.signals().renewals.subscribe();
-        self.progress.lock().schedule_renewal(now);
-        self.reschedule();
-        replies
-    }
-
-    fn reschedule(&self) {
+        self.state.lock().renewal.plan(now);
         if let Some((timer, key)) = self.timer.get()
             && let Some(timer) = timer.upgrade()
         {
             timer.update(std::iter::once_with(|| (*key, self.next_event())));
         }
+        replies
     }
 
     /// Returns how long to wait for a reply before retrying a renewal sent at `now`. The timeout is
@@ -72,81 +135,77 @@ impl LeaseInner {
         (self.options.ttl / 3).min(LONGEST).min(left / 2)
     }
 
-    pub(crate) fn apply_reply(
+    /// Applies the reply for the key at `key_index`, to a renewal that was sent at `sent`.
+    pub(crate) fn apply_reply(&self, sent: BootInstant, key_index: usize, reply: BackendResult<Renewed>) {
+        match self.change(|state| self.apply_to(state, sent, key_index, reply)) {
+            Applied::Extended { margin } => {
+                self.announce_renewal(None);
+                self.metrics.renewed(margin);
+                self.telemetry.renewed(self.key(), self.fence);
+            }
+            Applied::Failed { reason } => self.announce_renewal(Some(reason)),
+            Applied::Nothing => {}
+        }
+    }
+
+    fn announce_renewal(&self, failure: Option<String>) {
+        if let Some(signals) = self.signals.get() {
+            signals.renewals.send_replace(failure);
+        }
+    }
+
+    fn apply_to(
         &self,
+        state: &mut State,
         sent: BootInstant,
-        now: BootInstant,
         key_index: usize,
         reply: BackendResult<Renewed>,
-    ) {
-        let mut progress = self.progress.lock();
-        if progress.is_released && !progress.is_storing {
-            // Ignore the reply. If the release reached the server first, the renewal found no lock,
-            // and that must not be reported as a loss.
-            return;
+    ) -> Applied {
+        let now = self.clock.now();
+        state.lifecycle.advance_to(now);
+        // A reply after the deadline cannot revive the lease. And if a release has reached the
+        // server first, the renewal has found no lock, which is no loss.
+        if !state.lifecycle.recorded_phase().is_renewed() {
+            return Applied::Nothing;
         }
-        // A reply that arrives after the deadline cannot revive the lease.
-        let is_held = progress.is_renewed_at(now);
-        let (mut renewed_with_margin, mut failure_reason) = (None, None);
-        match reply {
-            Ok(Renewed::Extended) if is_held => {
-                renewed_with_margin = Some(progress.deadline.since(now));
-                // Never move the deadline back: the reply to a later renewal may have arrived
-                // first.
-                progress.deadline = progress.deadline.max(deadline(sent, self.options.ttl));
-                progress.schedule_renewal(next_renewal(sent, &self.options));
-                progress.failing = None;
+        let left = state.lifecycle.deadline().since(now);
+        let reason = match reply {
+            Ok(Renewed::Extended) => {
+                state.lifecycle.extend_to(deadline(sent, self.options.ttl));
+                if let Some(due) = Some(next_renewal(sent, &self.options)).filter(|at| *at != BootInstant::NEVER) {
+                    state.renewal.plan(due);
+                }
+                state.failing = None;
+                return Applied::Extended { margin: left };
             }
-            Ok(Renewed::Extended) => {}
-            Ok(Renewed::Missing) => progress.record_loss(LostReason::Missing),
-            Ok(Renewed::Taken) => progress.record_loss(LostReason::Taken),
-            Err(failure) if failure.kind == BackendErrorKind::WrongType => progress.record_loss(LostReason::Taken),
+            Ok(Renewed::Missing) => LostReason::Missing,
+            Ok(Renewed::Taken) => LostReason::Taken,
+            Err(failure) if failure.kind == BackendErrorKind::WrongType => LostReason::Taken,
             Err(failure) => {
-                failure_reason = Some(failure.reason);
-                let left = progress.deadline.since(now);
                 let delay = (self.options.ttl / 10)
                     .min(left / 8)
                     .clamp(Duration::from_millis(5), Duration::from_secs(1));
-                progress.schedule_renewal(now.plus(delay));
-                if is_held && progress.failing.is_none() {
-                    progress.failing = Some(Box::new(FailureGuard::new(&self.context, FailingOperation::Lease)));
+                state.renewal.plan(now.plus(delay));
+                if state.failing.is_none() {
+                    state.failing = Some(Box::new(FailureGuard::new(&self.context, FailingOperation::Lease)));
                 }
+                return Applied::Failed { reason: failure.reason };
             }
-        }
-        if is_held && progress.state.loss().is_some() {
-            progress.lost_key_index = key_index;
-        }
-        drop(progress);
-        self.announce(failure_reason);
-        if let Some(margin) = renewed_with_margin {
-            self.metrics.renewed(margin);
-            self.telemetry.renewed(self.key(), self.fence);
-        }
-        self.report_loss();
-    }
-
-    /// Marks the renewal as finished. If `next_renewal` is still `NEVER`, no reply has scheduled
-    /// the next renewal, so it becomes due immediately.
-    pub(crate) fn end_renewal(&self) {
-        let now = self.clock.now();
-        let mut progress = self.progress.lock();
-        if progress.next_renewal == BootInstant::NEVER && self.options.renew_every.is_some() {
-            progress.next_renewal = now;
-        }
-        progress.is_renewing = false;
+        };
+        state.lifecycle.apply(Event::Lose(Loss { reason, key_index }));
+        Applied::Nothing
     }
 
     /// Returns the deadline that the next holder inherits in a hand-off, and the time by which it
-    /// must renew. Normally that is the time of this lease's next renewal. If a renewal is in
-    /// flight, it is `now`: the reply will extend only this lease's deadline, so the next holder
-    /// needs a renewal of its own.
+    /// must renew.
     pub(crate) fn schedule_after_hand_off(&self, now: BootInstant) -> (BootInstant, BootInstant) {
-        let progress = self.progress.lock();
-        let next_renewal = if progress.is_renewing {
-            now
-        } else {
-            progress.next_renewal
+        let state = self.state.lock();
+        let next_renewal = match state.renewal {
+            Renewal::Unplanned => BootInstant::NEVER,
+            Renewal::DueAt(due) => due,
+            // The reply will extend only this lease, so the next holder needs a renewal of its own.
+            Renewal::InFlight { .. } => now,
         };
-        (progress.deadline, next_renewal)
+        (state.lifecycle.deadline(), next_renewal)
     }
 }

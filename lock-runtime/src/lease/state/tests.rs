@@ -57,14 +57,20 @@ fn failure(kind: BackendErrorKind) -> BackendResult<Renewed> {
 #[tokio::test(start_paused = true)]
 async fn lease_is_valid_until_exactly_its_deadline() {
     let lease = lease(&CallOptions::fail());
-    assert_eq!((lease.state(), lease.remaining()), (LeaseState::Held, VALID));
-    advance(VALID - Duration::from_nanos(1)).await;
-    assert_eq!((lease.state(), lease.loss()), (LeaseState::Held, None));
-    assert_eq!(lease.remaining(), Duration::from_nanos(1));
-    advance(Duration::from_nanos(1)).await;
-    assert_eq!(lease.state(), LeaseState::Lost(LostReason::Expired));
     assert_eq!(
-        (lease.loss(), lease.remaining()),
+        (lease.snapshot().validity, lease.snapshot().remaining),
+        (Validity::Held, VALID)
+    );
+    advance(VALID - Duration::from_nanos(1)).await;
+    assert_eq!(
+        (lease.snapshot().validity, lease.snapshot().validity.loss()),
+        (Validity::Held, None)
+    );
+    assert_eq!(lease.snapshot().remaining, Duration::from_nanos(1));
+    advance(Duration::from_nanos(1)).await;
+    assert_eq!(lease.snapshot().validity, Validity::Lost(LostReason::Expired));
+    assert_eq!(
+        (lease.snapshot().validity.loss(), lease.snapshot().remaining),
         (Some(LostReason::Expired), Duration::ZERO)
     );
     assert_eq!(lease.held_for(), VALID);
@@ -78,40 +84,46 @@ async fn first_loss_reason_is_kept_and_wakes_waiting_task() {
     lost.await;
     lease.mark_lost(LostReason::Missing);
     assert_eq!(lease.next_event(), BootInstant::NEVER);
-    assert!(lease.start_release());
-    assert_eq!(lease.state(), LeaseState::Lost(LostReason::Taken));
+    assert!(lease.start_release().is_some());
+    assert_eq!(lease.snapshot().validity, Validity::Lost(LostReason::Taken));
 }
 
 #[tokio::test(start_paused = true)]
 async fn max_hold_ends_renewed_lease() {
     let lease = lease(&CallOptions::fail().max_hold(TTL + SECOND));
     advance(SECOND * 5).await;
-    lease.apply_reply(now(), now(), 0, Ok(Renewed::Extended));
-    assert_eq!(lease.remaining(), SECOND * 6);
+    lease.apply_reply(now(), 0, Ok(Renewed::Extended));
+    assert_eq!(lease.snapshot().remaining, SECOND * 6);
     advance(SECOND * 6).await;
-    assert_eq!(lease.state(), LeaseState::Lost(LostReason::MaxHold));
+    assert_eq!(lease.snapshot().validity, Validity::Lost(LostReason::MaxHold));
 }
 
 #[tokio::test(start_paused = true)]
 async fn lease_expires_if_deadline_precedes_max_hold() {
     let lease = lease(&CallOptions::fail().max_hold(TTL * 2));
-    assert_eq!(lease.remaining(), VALID);
+    assert_eq!(lease.snapshot().remaining, VALID);
     advance(TTL * 3).await;
-    assert_eq!(lease.state(), LeaseState::Lost(LostReason::Expired));
+    assert_eq!(lease.snapshot().validity, Validity::Lost(LostReason::Expired));
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_first_release_counts_and_expired_lease_stays_lost() {
     let first = lease(&CallOptions::fail());
     assert!(!first.is_released());
-    assert!(first.start_release());
-    assert!(first.is_released() && !first.start_release());
-    assert_eq!((first.state(), first.remaining()), (LeaseState::Ended, Duration::ZERO));
-    assert_eq!((first.loss(), first.next_event()), (None, BootInstant::NEVER));
+    assert!(first.start_release().is_some());
+    assert!(first.is_released() && first.start_release().is_none());
+    assert_eq!(
+        (first.snapshot().validity, first.snapshot().remaining),
+        (Validity::Ended, Duration::ZERO)
+    );
+    assert_eq!(
+        (first.snapshot().validity.loss(), first.next_event()),
+        (None, BootInstant::NEVER)
+    );
     let late = lease(&CallOptions::fail());
     advance(TTL).await;
-    assert!(late.start_release());
-    assert_eq!(late.state(), LeaseState::Lost(LostReason::Expired));
+    assert!(late.start_release().is_some());
+    assert_eq!(late.snapshot().validity, Validity::Lost(LostReason::Expired));
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,9 +181,9 @@ async fn renewal_counts_from_time_it_was_sent() {
     let sent = now();
     assert!(lease.begin_renewal(sent));
     advance(SECOND).await;
-    lease.apply_reply(sent, now(), 0, Ok(Renewed::Extended));
+    lease.apply_reply(sent, 0, Ok(Renewed::Extended));
     lease.end_renewal();
-    assert_eq!(lease.remaining(), VALID - SECOND);
+    assert_eq!(lease.snapshot().remaining, VALID - SECOND);
     let next = lease.next_event().since(sent);
     assert!((SECOND * 27 / 10..=SECOND * 3).contains(&next), "{next:?}");
 }
@@ -182,7 +194,7 @@ async fn renew_now_during_renewal_schedules_another() {
     lease.renew_now(now());
     assert!(lease.begin_renewal(now()));
     lease.renew_now(now());
-    lease.apply_reply(now(), now(), 0, Ok(Renewed::Extended));
+    lease.apply_reply(now(), 0, Ok(Renewed::Extended));
     lease.end_renewal();
     assert!(lease.begin_renewal(now()));
 }
@@ -191,8 +203,8 @@ async fn renew_now_during_renewal_schedules_another() {
 async fn reply_after_deadline_does_not_extend_lease() {
     let lease = lease(&CallOptions::fail());
     advance(VALID).await;
-    lease.apply_reply(now(), now(), 0, Ok(Renewed::Extended));
-    assert_eq!(lease.state(), LeaseState::Lost(LostReason::Expired));
+    lease.apply_reply(now(), 0, Ok(Renewed::Extended));
+    assert_eq!(lease.snapshot().validity, Validity::Lost(LostReason::Expired));
     assert_eq!(lease.deadline(), now());
 }
 
@@ -201,8 +213,8 @@ async fn expiry_after_body_has_finished_is_no_loss() {
     let lease = lease(&CallOptions::fail());
     assert_eq!(lease.finish(), None);
     advance(TTL).await;
-    assert!(lease.start_release());
-    assert_eq!(lease.state(), LeaseState::Ended);
+    assert!(lease.start_release().is_some());
+    assert_eq!(lease.snapshot().validity, Validity::Ended);
 }
 
 #[tokio::test(start_paused = true)]
@@ -222,8 +234,8 @@ async fn missing_or_taken_key_loses_lease() {
         (failure(BackendErrorKind::WrongType), LostReason::Taken),
     ] {
         let lease = lease(&CallOptions::fail());
-        lease.apply_reply(now(), now(), 0, reply);
-        assert_eq!(lease.state(), LeaseState::Lost(reason));
+        lease.apply_reply(now(), 0, reply);
+        assert_eq!(lease.snapshot().validity, Validity::Lost(reason));
     }
 }
 
@@ -231,12 +243,15 @@ async fn missing_or_taken_key_loses_lease() {
 async fn failed_renewal_is_retried_soon_and_keeps_deadline() {
     for kind in [BackendErrorKind::Transient, BackendErrorKind::Permanent] {
         let lease = lease(&CallOptions::fail());
-        lease.apply_reply(now(), now(), 0, failure(kind));
-        assert_eq!((lease.state(), lease.remaining()), (LeaseState::Held, VALID));
+        lease.apply_reply(now(), 0, failure(kind));
+        assert_eq!(
+            (lease.snapshot().validity, lease.snapshot().remaining),
+            (Validity::Held, VALID)
+        );
         assert_eq!(lease.next_event().since(now()), SECOND);
     }
     let short = lease(&CallOptions::fail().ttl(SECOND));
-    short.apply_reply(now(), now(), 0, failure(BackendErrorKind::Transient));
+    short.apply_reply(now(), 0, failure(BackendErrorKind::Transient));
     assert_eq!(short.next_event().since(now()), SECOND / 10);
 }
 
@@ -244,16 +259,16 @@ async fn failed_renewal_is_retried_soon_and_keeps_deadline() {
 async fn lost_lease_does_not_count_as_failing() {
     let lease = lease(&CallOptions::fail());
     lease.mark_lost(LostReason::Taken);
-    lease.apply_reply(now(), now(), 0, unknown());
-    assert!(lease.progress.lock().failing.is_none());
+    lease.apply_reply(now(), 0, unknown());
+    assert!(lease.state.lock().failing.is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn reply_after_release_is_ignored() {
     let lease = lease(&CallOptions::fail());
     lease.start_release();
-    lease.apply_reply(now(), now(), 0, Ok(Renewed::Taken));
-    assert_eq!(lease.state(), LeaseState::Ended);
+    lease.apply_reply(now(), 0, Ok(Renewed::Taken));
+    assert_eq!(lease.snapshot().validity, Validity::Ended);
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,8 +283,9 @@ async fn request_timeout_leaves_time_for_second_renewal() {
     let left = SECOND / 2;
     let late = BootInstant::from_nanos(short.deadline().as_nanos() - 500_000_000);
     assert_eq!(short.request_timeout(late), left / 2);
+    advance(late.since(now())).await;
     assert!(short.begin_renewal(late));
-    short.apply_reply(now(), late, 0, unknown());
+    short.apply_reply(late, 0, unknown());
     short.end_renewal();
     assert_eq!(short.schedule_after_hand_off(late).1, late.plus(left / 8));
 }
@@ -339,13 +355,13 @@ async fn reading_expired_lease_wakes_no_task() {
     assert!(futures_util::poll!(&mut lost).is_pending());
     advance(VALID).await;
     assert_eq!(
-        (lease.remaining(), lease.loss()),
+        (lease.snapshot().remaining, lease.snapshot().validity.loss()),
         (Duration::ZERO, Some(LostReason::Expired))
     );
     assert!(futures_util::poll!(&mut lost).is_pending(), "the getter woke a task");
     assert_eq!(counted(), (1, 1), "the getter woke a shutdown");
     // The renewal task reports the loss immediately.
-    assert_eq!(lease.next_event(), BootInstant::from_nanos(0));
+    assert!(lease.next_event() <= now());
     assert!(!lease.begin_renewal(now()));
     lost.await;
     assert_eq!((counted(), lease.next_event()), ((0, 1), BootInstant::NEVER));

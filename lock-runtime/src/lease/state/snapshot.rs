@@ -1,0 +1,67 @@
+//! [`Snapshot`]: what can be known about a lease at one moment.
+
+use std::time::Duration;
+
+use super::lifecycle::Phase;
+use crate::error::LostReason;
+
+/// The state of a lease at one moment. It is the only answer to "is it lost?".
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Snapshot {
+    pub(crate) validity: Validity,
+    pub(crate) stop: Stop,
+    /// Zero unless the lease is held.
+    pub(crate) remaining: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Validity {
+    Held,
+    Lost(LostReason),
+    /// Released while it was valid.
+    Ended,
+}
+
+/// Whether the library has stopped the work under a lease, as a worker does when its grace period
+/// ends. The lease stays valid and is renewed, but looks lost to the application.
+///
+/// ```text
+/// NotRequested ── stop ──► Requested ── show ──► Noticed
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stop {
+    NotRequested,
+    /// A body that blocks its thread may still finish its work. It has the lock, so that counts.
+    Requested,
+    /// The lease has looked lost to somebody, so the body may have left its work unfinished.
+    Noticed,
+}
+
+impl Snapshot {
+    /// Returns the validity as the application sees it.
+    pub(crate) fn apparent(self) -> Validity {
+        match (self.validity, self.stop) {
+            (Validity::Lost(_), _) | (_, Stop::NotRequested) => self.validity,
+            (_, Stop::Requested | Stop::Noticed) => Validity::Lost(LostReason::Shutdown),
+        }
+    }
+}
+
+impl Validity {
+    pub(crate) fn loss(self) -> Option<LostReason> {
+        match self {
+            Self::Lost(reason) => Some(reason),
+            Self::Held | Self::Ended => None,
+        }
+    }
+}
+
+impl From<Phase> for Validity {
+    fn from(phase: Phase) -> Self {
+        match phase.loss() {
+            Some(loss) => Self::Lost(loss.reason),
+            None if phase == Phase::Held => Self::Held,
+            None => Self::Ended,
+        }
+    }
+}
