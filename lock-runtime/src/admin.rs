@@ -19,8 +19,9 @@ use crate::key::Key;
 use crate::lease::Lease;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 pub use crate::once::record::CachedResult;
-use crate::schedule::periodic::{RETENTION, Ticks};
+use crate::schedule::periodic::RETENTION;
 use crate::schedule::records::{AttemptState, Records};
+use crate::schedule::ticks::Ticks;
 
 /// The prefix of the keys under which this library stores its own data.
 pub const RESERVED_PREFIX: &str = crate::key::RESERVED_PREFIX;

@@ -2,6 +2,9 @@
 //! tick.
 
 #[cfg(feature = "cron")]
+mod calendar;
+#[cfg(feature = "cron")]
 mod cron;
 pub(crate) mod periodic;
 pub(crate) mod records;
+pub(crate) mod ticks;

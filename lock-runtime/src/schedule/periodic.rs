@@ -16,6 +16,7 @@ use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
 use super::records::{Attempt, AttemptState, Records};
+use super::ticks::{InvalidTicks, Ticks};
 use crate::backend::{
     BackendResult, Coverage, NewRecord, REPLY_TIMEOUT, Record, RecordBackend, RecordKind, retry_transient,
 };
@@ -32,7 +33,7 @@ use crate::hold::body::Body;
 use crate::holder::Holder;
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
-use crate::options::{CallOptions, Caller, MAX_DURATION, STANDBY_INTERVAL};
+use crate::options::{CallOptions, Caller, STANDBY_INTERVAL};
 use crate::request::LockRequest;
 use crate::telemetry;
 use crate::telemetry::metrics::OverdueGauge;
@@ -157,60 +158,14 @@ impl LockRequest {
         F: Future<Output = Result<(), E>>,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        let ticks = if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(millis(period)) {
-            let reason = format!(
-                "the period must be a whole number of milliseconds between 1 ms and 100 years, but is {period:?}"
-            );
-            Err(("period", reason))
-        } else {
-            Ok(Ticks::Every(millis(period)))
-        };
-        run(self, ticks, job).await
+        run(self, Ticks::every(period), job).await
     }
 }
 
-/// When a job is due. Times are milliseconds since 1970, by the server's clock.
-pub(crate) enum Ticks {
-    Every(u64),
-    #[cfg(feature = "cron")]
-    Cron(Box<super::cron::Calendar>),
-}
-
-impl Ticks {
-    /// Returns the latest tick that is not after `now_ms`, and the next one.
-    pub(crate) fn around(&self, now_ms: u64) -> (u64, u64) {
-        match self {
-            Self::Every(period) => (now_ms / period * period, (now_ms / period + 1) * period),
-            // `around` fails only at the end of the supported calendar, in thousands of years.
-            #[cfg(feature = "cron")]
-            Self::Cron(calendar) => calendar.around(now_ms).unwrap_or((0, now_ms + millis(MAX_DURATION))),
-        }
-    }
-
-    /// The inverse of `definition`.
-    #[cfg(feature = "__admin")]
-    pub(crate) fn parse(definition: &str) -> Option<Self> {
-        match definition.parse() {
-            Ok(period) => (1..=millis(MAX_DURATION))
-                .contains(&period)
-                .then_some(Self::Every(period)),
-            Err(_) => Some(Self::Cron(Box::new(super::cron::Calendar::parse(definition).ok()?))),
-        }
-    }
-
-    fn definition(&self) -> String {
-        match self {
-            Self::Every(period) => period.to_string(),
-            #[cfg(feature = "cron")]
-            Self::Cron(calendar) => calendar.expression.clone(),
-        }
-    }
-}
-
-/// Runs the job until a shutdown. If `ticks` is `Err((option, reason))`, returns `InvalidOption`.
+/// Runs the job until a shutdown.
 pub(super) async fn run<F, E>(
     request: LockRequest,
-    ticks: Result<Ticks, (&'static str, String)>,
+    ticks: Result<Ticks, InvalidTicks>,
     job: impl FnMut(SystemTime) -> F,
 ) -> Result<(), LockError>
 where
@@ -341,17 +296,15 @@ impl Drop for Schedule {
 }
 
 impl Schedule {
-    fn new(mut request: LockRequest, ticks: Result<Ticks, (&'static str, String)>) -> Result<Self, LockError> {
+    fn new(mut request: LockRequest, ticks: Result<Ticks, InvalidTicks>) -> Result<Self, LockError> {
         let max_attempts = request.attempts.take().unwrap_or(u32::MAX);
         let (manager, keys, options) = request.without_result()?;
         let options = options.periodic(&keys)?;
-        let invalid = |(option, reason)| LockError::invalid_option(Some(keys.first()), option, reason);
-        let ticks = ticks.map_err(invalid)?;
+        let invalid = |option, reason| LockError::invalid_option(Some(keys.first()), option, reason);
+        let ticks = ticks.map_err(|InvalidTicks { option, reason }| invalid(option, reason))?;
         if max_attempts == 0 {
-            return Err(invalid((
-                "attempts_per_tick",
-                "a job with 0 attempts would never run; use at least 1".to_owned(),
-            )));
+            let reason = "a job with 0 attempts would never run; use at least 1";
+            return Err(invalid("attempts_per_tick", reason.to_owned()));
         }
         let candidate = Candidate::new(manager, keys, &options)?;
         let mut key = candidate.key().clone();

@@ -1,0 +1,76 @@
+//! [`Ticks`]: the times at which a periodic job is due.
+
+use std::time::Duration;
+
+#[cfg(feature = "cron")]
+use super::calendar::Calendar;
+use crate::duration::millis;
+use crate::options::MAX_DURATION;
+
+/// When a job is due. Times are milliseconds since 1970, by the server's clock.
+pub(crate) enum Ticks {
+    /// At the multiples of this period.
+    Every(u64),
+    #[cfg(feature = "cron")]
+    Cron(Box<Calendar>),
+}
+
+/// Why a period or a cron expression is refused. It becomes a `LockError::InvalidOption`.
+pub(super) struct InvalidTicks {
+    pub(super) option: &'static str,
+    pub(super) reason: String,
+}
+
+impl Ticks {
+    pub(super) fn every(period: Duration) -> Result<Self, InvalidTicks> {
+        let period_ms = millis(period);
+        if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(period_ms) {
+            return Err(InvalidTicks {
+                option: "period",
+                reason: format!(
+                    "the period must be a whole number of milliseconds between 1 ms and 100 years, but is {period:?}"
+                ),
+            });
+        }
+        Ok(Self::Every(period_ms))
+    }
+
+    #[cfg(feature = "cron")]
+    pub(super) fn cron(expression: &str) -> Result<Self, InvalidTicks> {
+        match Calendar::parse(expression) {
+            Ok(calendar) => Ok(Self::Cron(Box::new(calendar))),
+            Err(reason) => Err(InvalidTicks { option: "cron", reason }),
+        }
+    }
+
+    /// The inverse of [`definition`](Self::definition).
+    #[cfg(feature = "__admin")]
+    pub(crate) fn parse(definition: &str) -> Option<Self> {
+        match definition.parse() {
+            Ok(period_ms) => Self::every(Duration::from_millis(period_ms)).ok(),
+            Err(_) => Self::cron(definition).ok(),
+        }
+    }
+
+    /// Returns the text that the server stores.
+    pub(super) fn definition(&self) -> String {
+        match self {
+            Self::Every(period_ms) => period_ms.to_string(),
+            #[cfg(feature = "cron")]
+            Self::Cron(calendar) => calendar.expression.clone(),
+        }
+    }
+
+    /// Returns the latest tick that is not after `now_ms`, and the next one.
+    pub(crate) fn around(&self, now_ms: u64) -> (u64, u64) {
+        match self {
+            Self::Every(period_ms) => {
+                let latest_ms = now_ms / period_ms * period_ms;
+                (latest_ms, latest_ms + period_ms)
+            }
+            // `around` fails only at the end of the supported calendar, in thousands of years.
+            #[cfg(feature = "cron")]
+            Self::Cron(calendar) => calendar.around(now_ms).unwrap_or((0, now_ms + millis(MAX_DURATION))),
+        }
+    }
+}
