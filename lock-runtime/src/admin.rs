@@ -19,8 +19,8 @@ use crate::key::Key;
 use crate::lease::Lease;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 pub use crate::once::record::CachedResult;
-use crate::schedule::periodic::RETENTION;
-use crate::schedule::records::{AttemptState, Records};
+use crate::schedule::attempt::AttemptState;
+use crate::schedule::records::{RETENTION, Records};
 use crate::schedule::ticks::Ticks;
 
 /// The prefix of the keys under which this library stores its own data.
@@ -182,8 +182,7 @@ pub async fn retry_schedule(locks: &LockManager, key: Key) -> Result<bool, LockE
         if attempt.error.is_empty() && attempt.state == AttemptState::Ended {
             return Ok(false);
         }
-        // Supersede the records of an attempt that is running, or is just starting.
-        (attempt.number, attempt.count, attempt.state) = (attempt.number + 4, 0, AttemptState::Requested);
+        attempt.request_retry();
         let record = attempt.record(millis(RETENTION));
         retry_transient(&deadline, || store.write(name, &record, deadline.left())).await?;
         Ok(true)

@@ -15,7 +15,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
-use super::records::{Attempt, AttemptState, Records};
+use super::attempt::{Attempt, AttemptState};
+use super::records::{RETENTION, Records};
 use super::ticks::{InvalidTicks, Ticks};
 use crate::backend::{
     BackendResult, Coverage, NewRecord, REPLY_TIMEOUT, Record, RecordBackend, RecordKind, retry_transient,
@@ -52,9 +53,6 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 /// A sleeping replica reads the records again after this long, because clocks drift, and because an
 /// operator's retry must start within a minute. In process, it sleeps on until they change.
 const MAX_SLEEP: Duration = Duration::from_secs(50);
-/// The server keeps the records of a job for two periods plus this duration, so
-/// that operators can see when a job stopped running.
-pub(crate) const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// On a store without a clock, the replicas' clocks may differ by this much without a warning.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 const INTERRUPTED: &str =
@@ -225,7 +223,7 @@ where
                     attempt.error = storable(&error);
                     schedule.log_failure(&attempt);
                 }
-                (attempt.count, attempt.state) = (attempt.count - 1, AttemptState::Failed);
+                attempt.refund();
                 schedule.record_end(attempt, hold).await;
             }
             (_, Some(Err(error))) => schedule.record_failure(attempt, hold, &error).await,
@@ -447,16 +445,11 @@ impl Schedule {
             {
                 telemetry::ticks_skipped(&self.key, context.redact_keys, first_ms, tick_ms, suppressed);
             }
-            last.count = 0;
+            last.begin(tick_ms);
+        } else {
+            last.retry();
         }
-        let attempt = Attempt {
-            number: last.number + 2,
-            tick_ms,
-            count: last.count + 1,
-            state: AttemptState::Running,
-            error: last.error,
-        };
-        Ok(Ok((handle, attempt)))
+        Ok(Ok((handle, last)))
     }
 
     /// Asks the server whether an attempt is due.
@@ -600,10 +593,8 @@ impl Schedule {
 
     /// Logs and records a failed run. The backoff before the retry starts now.
     async fn record_failure(&mut self, mut attempt: Attempt, hold: Hold, error: &str) {
-        attempt.state = AttemptState::Failed;
-        attempt.error = storable(if error.is_empty() { "the job failed" } else { error });
-        if attempt.count >= self.max_attempts {
-            attempt.state = AttemptState::Ended;
+        attempt.fail(error, self.max_attempts);
+        if attempt.state == AttemptState::Ended {
             self.log_last_failure(&attempt);
         } else {
             self.log_failure(&attempt);
@@ -611,8 +602,7 @@ impl Schedule {
         self.record_end(attempt, hold).await;
     }
 
-    async fn record_end(&mut self, mut attempt: Attempt, hold: Hold) {
-        attempt.number += 1;
+    async fn record_end(&mut self, attempt: Attempt, hold: Hold) {
         let record = attempt.record(self.retention_ms());
         // If the write fails, the next replica treats the run as interrupted.
         drop(self.write_and_release(record, REPLY_TIMEOUT, hold).await);
