@@ -6,6 +6,7 @@ pub(crate) mod attempt;
 mod calendar;
 #[cfg(feature = "cron")]
 mod cron;
+mod decision;
 mod periodic;
 pub(crate) mod records;
 pub(crate) mod ticks;

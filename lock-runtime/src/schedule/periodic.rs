@@ -16,6 +16,7 @@ use futures_util::FutureExt;
 use tokio::task::unconstrained;
 
 use super::attempt::{Attempt, AttemptState};
+use super::decision::{Action, Facts, Next, Reason, decide};
 use super::records::{RETENTION, Records};
 use super::ticks::{InvalidTicks, Ticks};
 use crate::backend::{
@@ -48,8 +49,6 @@ const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration
 /// which could make a frequent job miss ticks. It joins the queue eventually, because polling alone
 /// may never get a lock that other calls keep busy.
 const MAX_POLLING: Duration = Duration::from_secs(10);
-/// The initial and the maximum delay between the attempts of one tick. It doubles each time.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3_600));
 /// A sleeping replica reads the records again after this long, because clocks drift, and because an
 /// operator's retry must start within a minute. In process, it sleeps on until they change.
 const MAX_SLEEP: Duration = Duration::from_secs(50);
@@ -238,19 +237,6 @@ where
     }
 }
 
-enum Next {
-    /// The tick `tick_ms` is due.
-    Due {
-        tick_ms: u64,
-        last: Attempt,
-        /// Earlier ticks after this time have had no attempt.
-        covered_ms: u64,
-        /// What is left of the backoff of the last attempt, which is running or was interrupted.
-        backoff: Duration,
-    },
-    Sleep(Duration),
-}
-
 /// Why a replica has not started a run.
 enum Wait {
     For(Duration),
@@ -390,7 +376,7 @@ impl Schedule {
     /// Acquires the lock if an attempt is due. Returns `Ok(Err(_))` if none is due or the lock is
     /// held.
     async fn try_start(&mut self) -> Result<Result<(LeaseHandle, Attempt), Wait>, LockError> {
-        if let Next::Sleep(delay) = self.read().await? {
+        if let (Next::Sleep(_, delay), _) = self.read().await? {
             self.polling_since = None;
             return Ok(Err(Wait::For(delay)));
         }
@@ -412,48 +398,45 @@ impl Schedule {
         self.polling_since = None;
         // Check the schedule again under the lock, because the previous holder may have just
         // completed this tick.
-        let (tick_ms, mut last, covered_ms) = match self.read().await? {
-            Next::Due {
-                tick_ms,
-                last,
-                covered_ms,
-                backoff: Duration::ZERO,
-            } => (tick_ms, last, covered_ms),
-            Next::Sleep(delay) | Next::Due { backoff: delay, .. } => {
+        let (next, mut last) = self.read().await?;
+        if last.state == AttemptState::Running {
+            INTERRUPTED.clone_into(&mut last.error);
+        }
+        match next {
+            Next::Lock(Action::BackOff(delay)) | Next::Sleep(_, delay) => {
                 drop(handle.release());
                 return Ok(Err(Wait::For(delay)));
             }
-        };
-        if last.state == AttemptState::Running {
-            if last.tick_ms == tick_ms && last.count >= self.max_attempts {
+            Next::Lock(Action::GiveUp) => {
                 self.record_failure(last, handle.into(), INTERRUPTED).await;
                 return Ok(Err(Wait::For(Duration::ZERO)));
             }
-            INTERRUPTED.clone_into(&mut last.error);
-            if last.tick_ms == tick_ms {
-                self.log_failure(&last);
+            Next::Lock(Action::Retry) => {
+                if last.state == AttemptState::Running {
+                    self.log_failure(&last);
+                }
+                last.retry();
             }
-        }
-        if last.tick_ms != tick_ms {
-            // Only now is it known that the previous tick gets no other attempt.
-            if matches!(last.state, AttemptState::Running | AttemptState::Failed) {
-                self.log_last_failure(&last);
+            Next::Lock(Action::Begin { tick_ms, covered_ms }) => {
+                // Only now is it known that the previous tick gets no other attempt.
+                if matches!(last.state, AttemptState::Running | AttemptState::Failed) {
+                    self.log_last_failure(&last);
+                }
+                let context = self.candidate.context();
+                let (_, first_ms) = self.ticks.around(covered_ms);
+                if first_ms < tick_ms
+                    && let Some(suppressed) = context.warnings.admit(Warning::TicksSkipped)
+                {
+                    telemetry::ticks_skipped(&self.key, context.redact_keys, first_ms, tick_ms, suppressed);
+                }
+                last.begin(tick_ms);
             }
-            let (context, (_, first_ms)) = (self.candidate.context(), self.ticks.around(covered_ms));
-            if first_ms < tick_ms
-                && let Some(suppressed) = context.warnings.admit(Warning::TicksSkipped)
-            {
-                telemetry::ticks_skipped(&self.key, context.redact_keys, first_ms, tick_ms, suppressed);
-            }
-            last.begin(tick_ms);
-        } else {
-            last.retry();
         }
         Ok(Ok((handle, last)))
     }
 
     /// Asks the server whether an attempt is due.
-    async fn read(&mut self) -> Result<Next, LockError> {
+    async fn read(&mut self) -> Result<(Next, Attempt), LockError> {
         let uptime_ms = millis(self.now().since(self.started));
         let deadline = Deadline::after(&self.candidate.background, REPLY_TIMEOUT);
         let records = unconstrained(Records::read(&*self.store, self.key.name(), &deadline)).await;
@@ -462,7 +445,6 @@ impl Schedule {
         let (tick_ms, next_ms) = self.ticks.around(now_ms);
         self.period = Duration::from_millis(next_ms - tick_ms);
         self.next_tick = self.now().plus(Duration::from_millis(next_ms - now_ms));
-        let sleep_until = |ms: u64| Next::Sleep(Duration::from_millis(ms.min(next_ms) - now_ms));
         let started_ms = *self.started_ms.get_or_insert(now_ms.saturating_sub(uptime_ms));
         let stored = records.success.map(|success| (success.number, success.text));
         let stored_ms = stored.as_ref().map_or(0, |(ms, _)| *ms);
@@ -471,7 +453,10 @@ impl Schedule {
             telemetry::tick_in_future(&self.key, self.candidate.context().redact_keys, ahead_ms);
         }
         if stored_ms > now_ms {
-            return Ok(sleep_until(next_ms));
+            return Ok((
+                Next::Sleep(Reason::Paused, Duration::from_millis(next_ms - now_ms)),
+                last,
+            ));
         }
         // Restore the success before the schedule, or a new replica would catch up on the tick.
         match self.success.clone().filter(|(ms, _)| *ms <= now_ms) {
@@ -481,35 +466,19 @@ impl Schedule {
             _ => self.success = stored,
         }
         let since_ms = self.register(records.definition, started_ms, now_ms).await?;
-        let success_ms = self.success.as_ref().map(|(ms, _)| *ms);
-        let is_before_job = tick_ms <= since_ms && !matches!(self.ticks, Ticks::Every(_));
-        // After a change of the schedule, the unfinished tick may be none of this replica's.
-        let is_requested = last.state == AttemptState::Requested && last.tick_ms > tick_ms;
-        let continues = is_requested || (is_before_job && last.state != AttemptState::Ended);
-        let tick_ms = if continues { last.tick_ms } else { tick_ms };
-        let is_done = (is_before_job && last.tick_ms != tick_ms) || success_ms >= Some(tick_ms);
-        self.overdue.set(!is_done);
-        let count = if last.tick_ms == tick_ms { last.count } else { 0 };
-        // During a deploy, other replicas may have another schedule.
-        let is_outdated = last.count > 0 && tick_ms < last.tick_ms;
-        // If the last attempt is running, wait for the lock, to find out whether it is interrupted.
-        let is_exhausted = count >= self.max_attempts && last.state != AttemptState::Running;
-        if is_done || is_outdated || is_exhausted {
-            return Ok(sleep_until(next_ms));
-        }
-        let backoff = BACKOFF.0.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
-        let retry_ms = records.attempt_ms + millis(backoff.min(BACKOFF.1));
-        let retry_ms = if count > 0 { retry_ms.max(now_ms) } else { now_ms };
-        if now_ms < retry_ms && last.state != AttemptState::Running {
-            return Ok(sleep_until(retry_ms));
-        }
-        let covered_ms = since_ms.max(last.tick_ms).max(success_ms.unwrap_or(0));
-        Ok(Next::Due {
-            tick_ms,
-            last,
-            covered_ms,
-            backoff: Duration::from_millis(retry_ms.min(next_ms) - now_ms),
-        })
+        let next = decide(Facts {
+            now_ms,
+            latest_ms: tick_ms,
+            next_ms,
+            since_ms,
+            waits_for_first_tick: self.ticks.waits_for_first_tick(),
+            max_attempts: self.max_attempts,
+            success_ms: self.success.as_ref().map(|(ms, _)| *ms),
+            attempt: &last,
+            attempt_ms: records.attempt_ms,
+        });
+        self.overdue.set(!matches!(next, Next::Sleep(Reason::Done, _)));
+        Ok((next, last))
     }
 
     /// Stores this replica's schedule, and returns the time since which it applies. A cron job

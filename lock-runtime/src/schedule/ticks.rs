@@ -61,6 +61,11 @@ impl Ticks {
         }
     }
 
+    /// Returns true if a new job waits for its next tick. Otherwise it runs the latest one at once.
+    pub(super) fn waits_for_first_tick(&self) -> bool {
+        !matches!(self, Self::Every(_))
+    }
+
     /// Returns the latest tick that is not after `now_ms`, and the next one.
     pub(crate) fn around(&self, now_ms: u64) -> (u64, u64) {
         match self {

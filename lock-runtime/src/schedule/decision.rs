@@ -1,0 +1,247 @@
+//! [`decide`]: what a replica does next, given the records of its job.
+//!
+//! One tick is current at a time. It has these states, which each replica derives from the records:
+//!
+//! ```text
+//!  the tick passes ──► due ── a replica has the lock ──► running ── success ──► done
+//!                       ▲                                   │
+//!                       │                                   │ failure or interruption
+//!                       │                                   │
+//!                       ├──── backing off ◄─ attempts left ─┤
+//!                       │                                   │
+//!  an operator's retry ─┴────── exhausted ◄───── none left ─┘
+//! ```
+//!
+//! In any state, the next tick takes its place as soon as it passes, but a run keeps the lock until
+//! it ends. An operator's retry applies in every state but done. A run that a shutdown stops is a
+//! failure that uses no attempt.
+//!
+//! The records do not show whether a run is still going on or was interrupted. So a replica asks
+//! for the lock also while the tick is running, and if it gets the lock, the run is over.
+
+use std::time::Duration;
+
+use super::attempt::{Attempt, AttemptState};
+use crate::duration::millis;
+
+/// The delay after the first attempt of a tick. It doubles with each further one.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
+
+/// All that decides what a replica does next. Times are milliseconds since 1970, by the server's
+/// clock.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub(super) now_ms: u64,
+    /// The latest tick of this replica's schedule that is not after `now_ms`.
+    pub(super) latest_ms: u64,
+    /// The tick after `latest_ms`.
+    pub(super) next_ms: u64,
+    /// The time since which this replica's schedule applies.
+    pub(super) since_ms: u64,
+    /// True if a tick that is not after `since_ms` does not run.
+    pub(super) waits_for_first_tick: bool,
+    pub(super) max_attempts: u32,
+    /// The last tick that has succeeded.
+    pub(super) success_ms: Option<u64>,
+    pub(super) attempt: &'a Attempt,
+    /// When that attempt started or failed.
+    pub(super) attempt_ms: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Next {
+    /// Sleep for this long, which is never beyond the next tick.
+    Sleep(Reason, Duration),
+    /// Acquire the lock, and then decide again, because the previous holder may have just completed
+    /// the tick. Only the action of that second decision is carried out.
+    Lock(Action),
+}
+
+/// Why a replica does not need the lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    /// The tick has succeeded, or the job waits for its first tick.
+    Done,
+    /// A later tick has used an attempt. During a deploy, other replicas may have another schedule.
+    Superseded,
+    /// The tick has used all its attempts.
+    Exhausted,
+    /// The last attempt has failed a short time ago.
+    BackingOff,
+    /// The last success is in the future, so a clock is wrong. The recorder finds this before it
+    /// writes anything, and does not call [`decide`].
+    Paused,
+}
+
+/// What a replica does with the lock. If the last attempt is still `Running`, it was interrupted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Start the first attempt of this tick. The ticks between the two times are skipped.
+    Begin { tick_ms: u64, covered_ms: u64 },
+    /// Start another attempt of the last attempt's tick.
+    Retry,
+    /// Release the lock, and sleep for the rest of the interrupted attempt's backoff.
+    BackOff(Duration),
+    /// Record the interrupted attempt as a failure. The tick has no other left.
+    GiveUp,
+}
+
+pub(super) fn decide(facts: Facts<'_>) -> Next {
+    let attempt = facts.attempt;
+    let until_next_tick = Duration::from_millis(facts.next_ms - facts.now_ms);
+    let Some(tick_ms) = current_tick(facts) else {
+        return Next::Sleep(Reason::Done, until_next_tick);
+    };
+    if facts.success_ms.is_some_and(|success_ms| tick_ms <= success_ms) {
+        return Next::Sleep(Reason::Done, until_next_tick);
+    }
+    if tick_ms < attempt.tick_ms && attempt.count > 0 {
+        return Next::Sleep(Reason::Superseded, until_next_tick);
+    }
+    if tick_ms != attempt.tick_ms {
+        let covered_ms = facts.since_ms.max(attempt.tick_ms).max(facts.success_ms.unwrap_or(0));
+        return Next::Lock(Action::Begin { tick_ms, covered_ms });
+    }
+
+    let has_attempts_left = attempt.count < facts.max_attempts;
+    let backoff = backoff_left(facts).min(until_next_tick);
+    match attempt.state {
+        AttemptState::Running if !backoff.is_zero() => Next::Lock(Action::BackOff(backoff)),
+        AttemptState::Running if !has_attempts_left => Next::Lock(Action::GiveUp),
+        _ if !has_attempts_left => Next::Sleep(Reason::Exhausted, until_next_tick),
+        _ if !backoff.is_zero() => Next::Sleep(Reason::BackingOff, backoff),
+        _ => Next::Lock(Action::Retry),
+    }
+}
+
+/// Returns the tick that should succeed now, or `None` if the job waits for its first one.
+///
+/// That is usually the latest tick. But after a change of the schedule, the tick of the last
+/// attempt may be unfinished, and need not be one of this replica's.
+fn current_tick(facts: Facts<'_>) -> Option<u64> {
+    let attempt = facts.attempt;
+    if attempt.state == AttemptState::Requested && attempt.tick_ms > facts.latest_ms {
+        return Some(attempt.tick_ms);
+    }
+    if facts.latest_ms > facts.since_ms || !facts.waits_for_first_tick {
+        return Some(facts.latest_ms);
+    }
+    // Until its first tick, a schedule only continues what an earlier one has begun.
+    if attempt.state != AttemptState::Ended || attempt.tick_ms == facts.latest_ms {
+        return Some(attempt.tick_ms);
+    }
+    None
+}
+
+/// Returns the time until the tick of the last attempt may have another one.
+fn backoff_left(facts: Facts<'_>) -> Duration {
+    let Some(doublings) = facts.attempt.count.checked_sub(1) else {
+        return Duration::ZERO;
+    };
+    let backoff = MIN_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings));
+    let retry_ms = facts.attempt_ms + millis(backoff.min(MAX_BACKOFF));
+    Duration::from_millis(retry_ms.saturating_sub(facts.now_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use Action::{BackOff, GiveUp, Retry};
+    use AttemptState::{Ended, Failed, Requested, Running};
+    use Next::{Lock, Sleep};
+    use Reason::{BackingOff, Done, Exhausted, Superseded};
+
+    use super::*;
+
+    const HOUR: u64 = 3_600_000;
+    const DAY: u64 = 24 * HOUR;
+
+    // The ticks of a daily job.
+    const OLD: u64 = 7 * DAY;
+    const PREVIOUS: u64 = 9 * DAY;
+    const LATEST: u64 = 10 * DAY;
+    const NEXT: u64 = 11 * DAY;
+    /// A tick of another schedule.
+    const FOREIGN: u64 = LATEST + HOUR;
+    const NOW: u64 = LATEST + 4 * HOUR;
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn decisions() {
+        let usual = Facts {
+            now_ms: NOW, latest_ms: LATEST, next_ms: NEXT, since_ms: DAY, waits_for_first_tick: false, max_attempts: 3,
+            success_ms: None, attempt: &Attempt::default(), attempt_ms: 0,
+        };
+        let succeeded = |tick_ms| Facts { success_ms: Some(tick_ms), ..usual };
+        let unlimited = Facts { max_attempts: u32::MAX, ..usual };
+        let last_moment = Facts { now_ms: NEXT - 300, ..usual };
+        let new_every = Facts { since_ms: NOW, ..usual };
+        let known_cron = Facts { waits_for_first_tick: true, ..usual };
+        let new_cron = Facts { since_ms: NOW, ..known_cron };
+        let cron_since_tick = Facts { since_ms: LATEST, ..known_cron };
+
+        let begin_after = |covered_ms| Lock(Action::Begin { tick_ms: LATEST, covered_ms });
+        let rest_of_day = ms(NEXT - NOW);
+        let table = [
+            //                    The last attempt:
+            //                    tick      count state     age in ms
+            // A tick runs once.
+            (succeeded(PREVIOUS), PREVIOUS, 1,  Ended,     DAY,   begin_after(PREVIOUS)),
+            (succeeded(LATEST),   LATEST,   1,  Ended,     0,     Sleep(Done, rest_of_day)),
+            (succeeded(OLD),      OLD,      1,  Ended,     DAY,   begin_after(OLD)),
+            // The server has lost the attempt, or has missed the success.
+            (succeeded(PREVIOUS), 0,        0,  Ended,     0,     begin_after(PREVIOUS)),
+            (succeeded(LATEST),   LATEST,   1,  Running,   HOUR,  Sleep(Done, rest_of_day)),
+            // A failure is retried after its backoff.
+            (usual,               LATEST,   1,  Failed,    0,     Sleep(BackingOff, ms(1_000))),
+            (usual,               LATEST,   2,  Failed,    1_999, Sleep(BackingOff, ms(1))),
+            (usual,               LATEST,   2,  Failed,    2_000, Lock(Retry)),
+            (unlimited,           LATEST,   99, Failed,    0,     Sleep(BackingOff, ms(HOUR))),
+            (last_moment,         LATEST,   1,  Failed,    0,     Sleep(BackingOff, ms(300))),
+            // The limit is that of the replica that decides.
+            (usual,               LATEST,   3,  Ended,     0,     Sleep(Exhausted, rest_of_day)),
+            (usual,               LATEST,   3,  Failed,    HOUR,  Sleep(Exhausted, rest_of_day)),
+            (unlimited,           LATEST,   3,  Ended,     HOUR,  Lock(Retry)),
+            // A run is going on, or was interrupted.
+            (usual,               LATEST,   1,  Running,   400,   Lock(BackOff(ms(600)))),
+            (usual,               LATEST,   1,  Running,   1_000, Lock(Retry)),
+            (usual,               LATEST,   3,  Running,   0,     Lock(BackOff(ms(4_000)))),
+            (usual,               LATEST,   3,  Running,   4_000, Lock(GiveUp)),
+            // A shutdown or an operator has given the attempts back.
+            (usual,               LATEST,   0,  Failed,    0,     Lock(Retry)),
+            (usual,               LATEST,   0,  Requested, 0,     Lock(Retry)),
+            // A new tick does not wait for the previous one.
+            (usual,               PREVIOUS, 1,  Failed,    0,     begin_after(PREVIOUS)),
+            (usual,               PREVIOUS, 3,  Running,   0,     begin_after(PREVIOUS)),
+            (usual,               PREVIOUS, 0,  Requested, 0,     begin_after(PREVIOUS)),
+            // Another schedule has a later tick.
+            (succeeded(FOREIGN),  FOREIGN,  1,  Ended,     0,     Sleep(Done, rest_of_day)),
+            (usual,               FOREIGN,  1,  Failed,    HOUR,  Sleep(Superseded, rest_of_day)),
+            (usual,               FOREIGN,  0,  Failed,    0,     begin_after(FOREIGN)),
+            (succeeded(LATEST),   FOREIGN,  0,  Requested, 0,     Lock(Retry)),
+            // Only a new cron schedule waits for its first tick.
+            (new_every,           0,        0,  Ended,     0,     begin_after(NOW)),
+            (known_cron,          0,        0,  Ended,     0,     begin_after(DAY)),
+            (new_cron,            0,        0,  Ended,     0,     Sleep(Done, rest_of_day)),
+            (cron_since_tick,     0,        0,  Ended,     0,     Sleep(Done, rest_of_day)),
+            // Meanwhile it continues the tick of the earlier schedule.
+            (new_cron,            PREVIOUS, 1,  Running,   HOUR,  Lock(Retry)),
+            (new_cron,            FOREIGN,  1,  Failed,    HOUR,  Lock(Retry)),
+            (new_cron,            PREVIOUS, 0,  Requested, 0,     Lock(Retry)),
+            (new_cron,            PREVIOUS, 3,  Ended,     HOUR,  Sleep(Done, rest_of_day)),
+            (new_cron,            LATEST,   3,  Ended,     HOUR,  Sleep(Exhausted, rest_of_day)),
+        ];
+        for (facts, tick_ms, count, state, age_ms, expected) in table {
+            let mut attempt = Attempt::default();
+            attempt.tick_ms = tick_ms;
+            attempt.count = count;
+            attempt.state = state;
+            let facts = Facts { attempt: &attempt, attempt_ms: facts.now_ms - age_ms, ..facts };
+            assert_eq!(decide(facts), expected, "{facts:?}");
+        }
+    }
+}
