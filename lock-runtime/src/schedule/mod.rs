@@ -1,5 +1,23 @@
 //! Periodic jobs (`every` and `cron`), which every replica starts and one replica runs at each
 //! tick.
+//!
+//! A tick is a time at which the job is due. The server stores three records: the definition of the
+//! schedule, the last tick that succeeded, and the last attempt. Each replica sleeps until the next
+//! tick or the end of the backoff, and then tries to acquire the lock. The replica that gets it
+//! checks the records again, counts its attempt, runs the job, and records the outcome before it
+//! releases the lock.
+//!
+//! No file imports one from a row above its own. Three begin with a diagram of their states.
+//!
+//! ```text
+//! periodic.rs, cron.rs    the public methods
+//! replica.rs              the states of a replica: it sleeps, acquires the lock, and runs the job
+//! recorder.rs             a replica's reads and writes of the records, and its log
+//! decision.rs             the states of a tick, and what a replica does in each; a pure function
+//! records.rs              the three records
+//! attempt.rs              the states of the last attempt's record
+//! ticks.rs, calendar.rs   when a job is due
+//! ```
 
 pub(crate) mod attempt;
 #[cfg(feature = "cron")]
@@ -8,5 +26,7 @@ mod calendar;
 mod cron;
 mod decision;
 mod periodic;
+mod recorder;
 pub(crate) mod records;
+mod replica;
 pub(crate) mod ticks;
