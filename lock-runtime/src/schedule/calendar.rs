@@ -19,47 +19,25 @@ impl Calendar {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let words: Vec<&str> = text.split_whitespace().collect();
         let (time_zone, fields) = match words.first().and_then(|word| word.strip_prefix(TIME_ZONE_PREFIX)) {
+            Some(name) => (time_zone(name)?, &words[1..]),
             None => (TimeZone::UTC, &words[..]),
-            Some(name) => {
-                let unknown =
-                    |_| format!("the time zone {name:?} is unknown; write an IANA name, as in `CRON_TZ=Europe/Berlin`");
-                // The system's database differs between hosts, so replicas could disagree on a
-                // tick.
-                (TimeZoneDatabase::bundled().get(name).map_err(unknown)?, &words[1..])
-            }
         };
-        let refused = |advice| Err(format!("{text:?} {advice}"));
         if let Some(advice) = foreign_syntax(fields) {
-            return refused(advice);
+            return Err(format!("{text:?} {advice}"));
         }
-        // For `NoWildcard`, `0/30 2 * * *` is not at fixed times, and has no run on the day of a
-        // gap.
-        let rule = match fields.get(if fields.len() > 5 { 2 } else { 1 }) {
-            Some(hour) if !hour.contains(['*', '-']) && !hour.ends_with("/1") => FixedTimeRule::All,
-            _ => FixedTimeRule::NoWildcard,
-        };
-        let parser = CronParser::builder().sloppy_ranges(true).fixed_time_rule(rule).build();
-        let cron = parser.parse(&fields.join(" ")).map_err(|error| {
-            let advice = match parser.parse(&fields.join(" ").replace('-', ",")) {
-                Ok(_) => {
-                    "`-` needs two ascending values, so write `FRI-SUN,MON` for `FRI-MON`, and `22-23,0-2` for `22-2`"
-                }
-                Err(_) => {
-                    "write `[second] minute hour day month weekday` with three-letter names, as in `30 6 * * MON-FRI`"
-                }
-            };
-            format!("cannot parse {text:?} ({error}); {advice}")
-        })?;
+        let cron = parse_fields(text, fields)?;
         if let Some(advice) = ambiguity(fields) {
-            return refused(advice);
+            return Err(format!("{text:?} {advice}"));
         }
         let calendar = Self {
             expression: words.join(" "),
             cron,
             time_zone,
         };
-        let never = || format!("{text:?} never occurs; check its day and month");
-        calendar.around(0).map(|_| calendar).ok_or_else(never)
+        if calendar.around(0).is_none() {
+            return Err(format!("{text:?} never occurs; check its day and month"));
+        }
+        Ok(calendar)
     }
 
     /// Returns the planned times before and after `now_ms`. The first may equal `now_ms`, and is 0
@@ -74,18 +52,47 @@ impl Calendar {
     }
 }
 
+fn time_zone(name: &str) -> Result<TimeZone, String> {
+    // The system's database differs between hosts, so replicas could disagree on a tick.
+    TimeZoneDatabase::bundled()
+        .get(name)
+        .map_err(|_| format!("the time zone {name:?} is unknown; write an IANA name, as in `CRON_TZ=Europe/Berlin`"))
+}
+
+/// Parses the `fields` of the expression `text`.
+fn parse_fields(text: &str, fields: &[&str]) -> Result<Cron, String> {
+    let has_seconds = fields.len() > 5;
+    let hour = if has_seconds { fields.get(2) } else { fields.get(1) };
+    // For `NoWildcard`, `0/30 2 * * *` is not at fixed times, and has no run on the day of a gap.
+    let rule = match hour {
+        Some(hour) if !hour.contains(['*', '-']) && !hour.ends_with("/1") => FixedTimeRule::All,
+        _ => FixedTimeRule::NoWildcard,
+    };
+    let parser = CronParser::builder().sloppy_ranges(true).fixed_time_rule(rule).build();
+    let pattern = fields.join(" ");
+    parser.parse(&pattern).map_err(|error| {
+        let is_range_at_fault = parser.parse(&pattern.replace('-', ",")).is_ok();
+        let advice = if is_range_at_fault {
+            "`-` needs two ascending values, so write `FRI-SUN,MON` for `FRI-MON`, and `22-23,0-2` for `22-2`"
+        } else {
+            "write `[second] minute hour day month weekday` with three-letter names, as in `30 6 * * MON-FRI`"
+        };
+        format!("cannot parse {text:?} ({error}); {advice}")
+    })
+}
+
 /// Returns what to write instead, if `fields` have the syntax of another scheduler.
 fn foreign_syntax(fields: &[&str]) -> Option<&'static str> {
-    Some(match *fields {
-        [first, ..] if first.starts_with("TZ=") => "has `TZ=`; write `CRON_TZ=`",
+    match *fields {
+        [first, ..] if first.starts_with("TZ=") => Some("has `TZ=`; write `CRON_TZ=`"),
         [first, ..] if first == "@every" || first.starts_with("rate(") => {
-            "is a period; use `every(period, job)` instead of `cron`"
+            Some("is a period; use `every(period, job)` instead of `cron`")
         }
         [_, _, "?", _, _, _] | [_, _, _, _, "?", _] => {
-            "ends with a year, as in EventBridge; write only the first five fields, with weekday names"
+            Some("ends with a year, as in EventBridge; write only the first five fields, with weekday names")
         }
-        _ => return None,
-    })
+        _ => None,
+    }
 }
 
 /// Returns what to write instead, if `fields` may mean something else to their author than to
@@ -99,10 +106,6 @@ fn ambiguity(fields: &[&str]) -> Option<&'static str> {
         [_, _, _, _, _, _, _] => return Some("names a year; remove the seventh field, and check the year in the job"),
         _ => return None,
     };
-    let has_step_over = |(field, size): (&str, u64)| {
-        let mut steps = field.split(',').filter_map(|part| part.split_once('/'));
-        steps.any(|(_, step)| step.parse().is_ok_and(|step: u64| step > size))
-    };
     let sizes = [
         (second.unwrap_or("0"), 60),
         (minute, 60),
@@ -110,14 +113,12 @@ fn ambiguity(fields: &[&str]) -> Option<&'static str> {
         (day, 31),
         (month, 12),
     ];
-    // The digit in `MON#1` is not a weekday.
-    let mut weekdays = weekday.split(',').filter_map(|part| part.split('#').next());
     let is_restricted = |field| !matches!(field, "*" | "?");
-    if sizes.into_iter().any(has_step_over) {
+    if sizes.into_iter().any(|(field, size)| has_step_over(field, size)) {
         Some("has a step that exceeds the range of its field; use `every(period, job)` instead of `cron`")
     } else if weekday.contains('/') {
         Some("has a step of weekdays, which schedulers count differently; list the days, as in `MON,WED,FRI`")
-    } else if second.is_some() && weekdays.any(|days| days.contains(|char: char| char.is_ascii_digit())) {
+    } else if second.is_some() && has_weekday_number(weekday) {
         Some("has weekday numbers, and 1 is Sunday in Quartz but Monday in Spring; write names, as in `MON-FRI`")
     } else if is_restricted(day) && is_restricted(weekday) && !weekday.starts_with('+') {
         Some(
@@ -129,6 +130,17 @@ fn ambiguity(fields: &[&str]) -> Option<&'static str> {
     }
 }
 
+fn has_step_over(field: &str, size: u64) -> bool {
+    let mut steps = field.split(',').filter_map(|part| part.split_once('/'));
+    steps.any(|(_, step)| step.parse().is_ok_and(|step: u64| step > size))
+}
+
+fn has_weekday_number(field: &str) -> bool {
+    // The digit in `MON#1` is not a weekday.
+    let mut weekdays = field.split(',').filter_map(|part| part.split('#').next());
+    weekdays.any(|days| days.contains(|char: char| char.is_ascii_digit()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -138,20 +150,24 @@ mod tests {
     fn planned(expression: &str, start: &str, count: usize) -> Vec<String> {
         let calendar = Calendar::parse(expression).unwrap();
         let start = start.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap();
-        let next = |now| calendar.around(now).unwrap().1;
-        let ticks = std::iter::successors(Some(next(start)), |tick| Some(next(*tick)));
-        let text = |tick: u64| {
-            // Every ten minutes, or less often if the next time is weeks away.
-            let step = ((next(tick) - tick) / 500).max(600_000).try_into().unwrap();
-            for now in (tick..next(tick)).step_by(step).chain([tick + 999, next(tick) - 1]) {
-                assert_eq!(calendar.around(now), Some((tick, next(tick))), "{expression} at {now}");
-            }
-            Timestamp::from_millisecond(tick.try_into().unwrap())
-                .unwrap()
-                .to_string()[5..16]
-                .replace('T', " ")
+        let after = |now| {
+            let (_, next) = calendar.around(now).unwrap();
+            next
         };
-        ticks.take(count).map(text).collect()
+        let mut times = Vec::new();
+        let mut tick = after(start);
+        for _ in 0..count {
+            let next = after(tick);
+            // Every ten minutes, or less often if the next time is weeks away.
+            let step = ((next - tick) / 500).max(600_000).try_into().unwrap();
+            for now in (tick..next).step_by(step).chain([tick + 999, next - 1]) {
+                assert_eq!(calendar.around(now), Some((tick, next)), "{expression} at {now}");
+            }
+            let time = Timestamp::from_millisecond(tick.try_into().unwrap()).unwrap();
+            times.push(time.to_string()[5..16].replace('T', " "));
+            tick = next;
+        }
+        times
     }
 
     #[test]
