@@ -18,9 +18,10 @@ use crate::manager::LockManager;
 use crate::options::CallOptions;
 use crate::telemetry;
 
-/// The range of the delay before a retry, after a request has failed, for example with
+/// The limits of the delay before a retry, after a request has failed, for example with
 /// `LockError::Unavailable`.
-const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 pub(crate) struct Candidate {
     manager: LockManager,
@@ -35,14 +36,15 @@ impl Candidate {
     /// mistake before any request is sent.
     pub(crate) fn new(manager: LockManager, keys: Keys, options: &CallOptions) -> Result<Self, LockError> {
         keys.check()?;
-        manager.0.context.capabilities.check_key_count(&keys)?;
-        let resolved = manager.0.context.resolve_options(options, keys.first())?;
+        let context = &manager.0.context;
+        context.capabilities.check_key_count(&keys)?;
+        let resolved = context.resolve_options(options, keys.first())?;
         resolved.lease.metrics.register_active();
         Ok(Self {
             background: manager.0.background(keys.first())?,
             manager,
             keys,
-            delays: JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1),
+            delays: JitteredBackoff::new(MIN_BACKOFF, MAX_BACKOFF),
         })
     }
 

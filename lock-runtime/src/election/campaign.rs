@@ -54,7 +54,9 @@ impl LockRequest {
     pub fn campaign(self) -> Result<Leadership, LockError> {
         let (manager, keys, options) = self.without_result()?;
         let mut options = options.lead(keys.first())?;
-        options.permits.take_if(|permits| *permits == 1);
+        if options.permits == Some(1) {
+            options.permits = None;
+        }
         if options.shared || options.permits > Some(1) {
             let option = if options.shared { "shared" } else { "permits" };
             let reason = format!("`campaign` elects only one leader; remove `{option}`");
@@ -77,7 +79,7 @@ impl LockRequest {
         let task = Arc::clone(&campaign).run(candidate, options);
         background.spawn(task.with_current_subscriber());
         Ok(Leadership {
-            campaign: Arc::new(ResignOnDrop(campaign)),
+            shared: Arc::new(ResignOnDrop { campaign }),
             seen: Mutex::new(None),
         })
     }
@@ -94,7 +96,7 @@ impl LockRequest {
 /// [`resign`](Self::resign) after the cleanup. Otherwise the shutdown takes its whole grace period.
 #[must_use = "the campaign ends when its last `Leadership` is dropped"]
 pub struct Leadership {
-    campaign: Arc<ResignOnDrop>,
+    shared: Arc<ResignOnDrop>,
     /// The fencing token at the time when `changed` last returned, or `None` if this replica was
     /// not the leader then.
     seen: Mutex<Option<Fence>>,
@@ -130,7 +132,7 @@ impl Leadership {
     /// ```
     #[must_use]
     pub fn lease(&self) -> Option<Lease> {
-        self.campaign.0.lease()
+        self.shared.campaign.lease()
     }
 
     /// Waits until this replica becomes the leader or stops being the leader. Returns the new value
@@ -156,7 +158,8 @@ impl Leadership {
     ///
     /// Cancel safe: a change is only marked as seen when the method returns.
     pub async fn changed(&self) -> bool {
-        let (campaign, seen) = (&self.campaign.0, *self.seen.lock());
+        let campaign = &self.shared.campaign;
+        let seen = *self.seen.lock();
         loop {
             // Create this future before reading the lease, so that it sees every later change.
             let notified = campaign.changed.notified();
@@ -199,8 +202,9 @@ impl Leadership {
     ///
     /// Cancel safe: after the first poll, the release continues in the background.
     pub async fn resign(&self) {
-        let _releasing = unconstrained(self.campaign.0.releasing.lock()).await;
-        if let Some(release) = self.campaign.0.resign() {
+        let campaign = &self.shared.campaign;
+        let _releasing = unconstrained(campaign.releasing.lock()).await;
+        if let Some(release) = campaign.resign() {
             // A failed release is already logged, and is retried in the background.
             drop(release.wait().await);
         }
@@ -210,7 +214,7 @@ impl Leadership {
 impl Clone for Leadership {
     fn clone(&self) -> Self {
         Self {
-            campaign: Arc::clone(&self.campaign),
+            shared: Arc::clone(&self.shared),
             seen: Mutex::new(*self.seen.lock()),
         }
     }
@@ -224,11 +228,13 @@ impl fmt::Debug for Leadership {
 
 /// Resigns when the last clone of a [`Leadership`] is dropped. `Campaign` cannot do that in its own
 /// `Drop`, because the background task also keeps it alive.
-struct ResignOnDrop(Arc<Campaign>);
+struct ResignOnDrop {
+    campaign: Arc<Campaign>,
+}
 
 impl Drop for ResignOnDrop {
     fn drop(&mut self) {
-        drop(self.0.resign());
+        drop(self.campaign.resign());
     }
 }
 
@@ -248,7 +254,11 @@ struct Campaign {
 impl Campaign {
     fn lease(&self) -> Option<Lease> {
         let lease = self.handle.lock().as_ref()?.lease().clone();
-        (lease.is_held() && !self.context.is_closed_to(Caller::Outside)).then_some(lease)
+        if lease.is_held() && !self.context.is_closed_to(Caller::Outside) {
+            Some(lease)
+        } else {
+            None
+        }
     }
 
     fn resign(&self) -> Option<PendingRelease> {
@@ -267,6 +277,7 @@ impl Campaign {
     fn become_leader(&self, handle: LeaseHandle) {
         handle.inner().set_used(true);
         let mut current = self.handle.lock();
+        debug_assert!(current.is_none(), "a leader steps down before it campaigns again");
         // Check `resigned` while holding the mutex. Otherwise a concurrent `resign` could run
         // between the check and the assignment, and find no handle to release.
         if !self.resigned.is_cancelled() {

@@ -56,7 +56,8 @@ impl LockRequest {
         let (manager, keys, options) = self.without_result()?;
         let options = options.lead(keys.first())?;
         let mut candidate = Candidate::new(manager, keys, &options)?;
-        let (context, key) = (Arc::clone(candidate.context()), candidate.key().clone());
+        let context = Arc::clone(candidate.context());
+        let key = candidate.key().clone();
         let leading = async {
             loop {
                 let handle = candidate.acquire(&options).await?;
@@ -67,10 +68,13 @@ impl LockRequest {
                 }
             }
         };
-        let ended = until_shutdown(&context, leading).await;
-        if ended.is_none() && nesting::current().is_some() {
+        if let Some(ended) = until_shutdown(&context, leading).await {
+            return ended;
+        }
+        // The surrounding run may fail because of this error, which must not cost it an attempt.
+        if nesting::current().is_some() {
             context.record_refused_call();
         }
-        ended.unwrap_or(Err(LockError::ShutDown { key: Some(key) }))
+        Err(LockError::ShutDown { key: Some(key) })
     }
 }
