@@ -140,10 +140,12 @@ impl LockTable {
                 return Acquired::Cached(Some(result));
             }
             let (keys, mut since) = (claim.keys.all(), state.arrival(now.minus(request.waited)));
+            let mut had_position = false;
             for lock in keys.iter().filter_map(|key| state.locks.get(key.name())) {
-                since = lock
-                    .waiting_index(&claim.value)
-                    .map_or(since, |own| lock.waiting[own].since);
+                if let Some(own) = lock.waiting_index(&claim.value) {
+                    since = lock.waiting[own].since;
+                    had_position |= lock.waiting[own].valid_until > now;
+                }
             }
             let mut holders = Vec::new();
             for (key_index, key) in keys.iter().enumerate() {
@@ -178,6 +180,7 @@ impl LockTable {
             }
             Acquired::Refused(Refusal {
                 holders,
+                had_position,
                 ..Refusal::default()
             })
         })
