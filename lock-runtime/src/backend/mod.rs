@@ -28,6 +28,8 @@ pub(crate) mod release_retries;
 mod results;
 pub(crate) mod settings;
 mod subscription;
+#[cfg(test)]
+mod tests;
 pub(crate) mod url;
 mod wake_subscribers;
 
