@@ -1,5 +1,5 @@
 //! Tests of the wait queue and the connection that call the backend directly, against a real
-//! server.
+//! server. The rules that all backends share are tested in `backend/tests/`.
 
 mod connection;
 mod grants;
@@ -83,11 +83,7 @@ impl Process {
     }
 
     async fn release(&self) -> Released {
-        self.release_with(AfterRelease::Nothing).await
-    }
-
-    async fn release_with(&self, after: AfterRelease) -> Released {
-        Backend::release(&self.backend, &self.claim, Release::new(after), TIMEOUT)
+        Backend::release(&self.backend, &self.claim, Release::new(AfterRelease::Nothing), TIMEOUT)
             .await
             .unwrap()
     }
@@ -145,11 +141,6 @@ fn fence(acquired: &Acquired) -> Fence {
 
 fn holder(server: &Server) -> Option<String> {
     server.run(&["GET", NAME])
-}
-
-fn remaining(server: &Server) -> Duration {
-    let left: i64 = server.run(&["PTTL", NAME]);
-    Duration::from_millis(u64::try_from(left).expect("a key with a ttl"))
 }
 
 fn queue_keys(server: &Server) -> Vec<String> {

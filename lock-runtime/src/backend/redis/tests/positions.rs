@@ -4,52 +4,6 @@ use super::*;
 use crate::backend::Release;
 
 #[tokio::test]
-async fn expired_queue_position_is_skipped() {
-    let server = Server::start();
-    let (holder, dead, mut next) = (
-        Process::new(&server).await,
-        Process::new(&server).await,
-        Process::new(&server).await,
-    );
-    holder.acquire().await;
-    let position_ttl = Duration::from_millis(500);
-    dead.join_queue_with(QueueRequest {
-        position_ttl,
-        ..REQUEST
-    })
-    .await;
-    next.join_queue().await;
-    let (position,): (String,) = server.run(&["ZRANGE", QUEUE_KEY, "0", "0"]);
-    let fields = position.strip_prefix(&dead.claim.value.text()).unwrap();
-    let alive_until: u64 = fields.split_whitespace().next().unwrap().parse().unwrap();
-    until("the end of the position", || {
-        let (seconds, micros): (u64, u64) = server.run(&["TIME"]);
-        seconds * 1_000 + micros / 1_000 > alive_until
-    })
-    .await;
-    holder.release().await;
-    next.granted().await;
-    assert!(next.holds(&server));
-}
-
-#[tokio::test]
-async fn refusal_counts_waiters_ahead() {
-    let server = Server::start();
-    let holder = Process::new(&server).await;
-    holder.acquire().await;
-    let turns = async |process: &Process| match process.acquire().await {
-        Acquired::Refused(refusal) => refusal.turns,
-        other => panic!("{other:?}"),
-    };
-    let (first, second) = (Process::new(&server).await, Process::new(&server).await);
-    for request in ["joining", "polling"] {
-        assert_eq!([turns(&first).await, turns(&second).await], [0, 1], "{request}");
-    }
-    holder.release().await;
-    assert_eq!(turns(&second).await, 0);
-}
-
-#[tokio::test]
 async fn repeated_release_wakes_next_waiter() {
     let server = Server::start();
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
@@ -61,36 +15,6 @@ async fn repeated_release_wakes_next_waiter() {
     assert_eq!(holder.release().await, Released::Missing);
     next.granted().await;
     assert!(next.holds(&server));
-}
-
-#[tokio::test]
-async fn dead_waiter_delays_next_waiter_by_grant_ttl() {
-    let server = Server::start();
-    let (holder, dead, mut next) = (
-        Process::new(&server).await,
-        Process::new(&server).await,
-        Process::new(&server).await,
-    );
-    holder.acquire().await;
-    let request = QueueRequest {
-        grant_ttl: SHORT,
-        ..REQUEST
-    };
-    dead.join_queue_with(request).await;
-    next.join_queue().await;
-    holder.release().await;
-    assert!(dead.holds(&server));
-    until("the end of the grant", || {
-        crate::backend::redis::tests::holder(&server).is_none()
-    })
-    .await;
-    // A newcomer's acquire grants the lock to the first waiter.
-    let late = Process::new(&server).await;
-    late.join_queue().await;
-    next.granted().await;
-    assert!(next.holds(&server));
-    next.release().await;
-    until("the last grant", || late.holds(&server)).await;
 }
 
 #[tokio::test]
@@ -109,31 +33,6 @@ async fn many_dead_waiters_are_skipped_at_once() {
     holder.release().await;
     next.granted().await;
     next.release().await;
-    assert!(queue_keys(&server).is_empty());
-}
-
-#[tokio::test]
-async fn abandoned_claim_leaves_queue_and_releases_its_grant() {
-    let server = Server::start();
-    let (holder, gone, mut next) = (
-        Process::new(&server).await,
-        Process::new(&server).await,
-        Process::new(&server).await,
-    );
-    holder.acquire().await;
-    gone.join_queue().await;
-    next.join_queue().await;
-    assert_eq!(gone.release().await, Released::Taken);
-    assert_eq!(gone.release().await, Released::Taken);
-    gone.join_queue().await;
-    holder.release().await;
-    next.granted().await;
-    next.release().await;
-    // `gone` rejoined the wait queue behind `next`, so it still gets the lock.
-    assert!(gone.holds(&server));
-    assert_eq!(gone.release().await, Released::Done);
-    assert_eq!(gone.release().await, Released::Missing);
-    assert_eq!(crate::backend::redis::tests::holder(&server), None);
     assert!(queue_keys(&server).is_empty());
 }
 
