@@ -12,8 +12,8 @@ use super::jobs::NamespaceJobs;
 use super::unix_time::Origin;
 use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, POSITION_TTL, Record, RecordKind, Refusal,
-    Release, Released, Renewed, WaitsFor,
+    AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, POSITION_TTL, QueueRequest, Record, RecordKind,
+    Refusal, Release, Released, Renewed, WaitsFor,
 };
 use crate::background::clock::{BootInstant, Clock};
 use crate::fence::Fence;
@@ -41,15 +41,27 @@ struct LockTableState {
     /// The last fencing token issued for any lock.
     last_fence: u64,
     last_arrival: u64,
-    /// The cached results and their expiry times.
+    /// The cached results, by the name of their lock.
     #[cfg(feature = "once")]
-    results: HashMap<String, (Arc<str>, BootInstant)>,
-    /// The owner tokens of recently force-released locks, and who released them.
-    released_by_force: VecDeque<(Uuid, String)>,
+    results: HashMap<String, CachedResult>,
+    /// The recent forced releases, the latest first.
+    forced_releases: VecDeque<ForcedRelease>,
     /// The notifiers to call once the mutex is unlocked, because waking a task runs executor code.
     pending: Vec<Arc<Notifier>>,
     /// Unused entries are removed when `locks` or `topics` reaches this size.
     sweep_at: usize,
+}
+
+#[cfg(feature = "once")]
+struct CachedResult {
+    record: Arc<str>,
+    expires: BootInstant,
+}
+
+struct ForcedRelease {
+    /// The owner token of the holder that lost its lock.
+    token: Uuid,
+    by: String,
 }
 
 /// A lock that is held, or for which a process waits.
@@ -82,9 +94,13 @@ impl WaitEntry {
     }
 }
 
-/// When a claim arrived, and a sequence number that breaks ties. Ties are common with a paused
-/// clock.
-type Arrival = (BootInstant, u64);
+/// When a claim arrived.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Arrival {
+    time: BootInstant,
+    /// Breaks ties, which are common with a paused clock.
+    number: u64,
+}
 
 const LOCKS_PER_PAGE: usize = 500;
 /// How many force-releases are remembered, so that a holder can look up who released its lock.
@@ -124,66 +140,15 @@ impl LockTable {
         let output = change(&mut state);
         let pending = std::mem::take(&mut state.pending);
         drop(state);
-        pending.iter().for_each(|topic| topic.notify());
+        for topic in pending {
+            topic.notify();
+        }
         output
     }
 
     /// Grants all of the claim's locks, unless another claim blocks one of them.
     pub(super) fn acquire(&self, claim: &Claim, request: AcquireRequest, now: BootInstant) -> Acquired {
-        self.change(|state| {
-            #[cfg(feature = "once")]
-            if request.max_result_len.is_some()
-                && let Some((result, _)) = state.results.get(claim.name()).filter(|(_, until)| *until > now)
-            {
-                let result = Arc::clone(result);
-                state.leave_queue(claim.name(), &claim.value, now);
-                return Acquired::Cached(Some(result));
-            }
-            let (keys, mut since) = (claim.keys.all(), state.arrival(now.minus(request.waited)));
-            let mut had_position = false;
-            for lock in keys.iter().filter_map(|key| state.locks.get(key.name())) {
-                if let Some(own) = lock.waiting_index(&claim.value) {
-                    since = lock.waiting[own].since;
-                    had_position |= lock.waiting[own].valid_until > now;
-                }
-            }
-            let mut holders = Vec::new();
-            for (key_index, key) in keys.iter().enumerate() {
-                // A holder that expires wakes nobody.
-                let first = state.locks.get(key.name()).and_then(|lock| lock.waiting.first());
-                if first.is_some_and(|first| first.is_asleep(now)) {
-                    state.settle(key.name(), now);
-                }
-                let lock = state.locks.get_mut(key.name());
-                let holder = lock.and_then(|lock| lock.refusal(&claim.value, since, now));
-                holders.extend(holder.map(|holder| StoredLock { key_index, ..holder }));
-            }
-            if holders.is_empty() {
-                return state.grant(claim, request, now);
-            }
-            if let Some(queue) = request.queue {
-                for (index, key) in keys.iter().enumerate() {
-                    let has_position = |lock: &Lock| lock.waiting_index(&claim.value).is_some();
-                    let is_wanted = [WaitsFor::All, WaitsFor::Key(index)].contains(&queue.waits_for);
-                    let refuses = holders.iter().any(|holder| holder.key_index == index);
-                    if is_wanted && (refuses || state.locks.get(key.name()).is_some_and(has_position)) {
-                        state.locks.entry(key.name().into()).or_default().join(WaitEntry {
-                            value: claim.value.clone(),
-                            calls: queue.calls,
-                            since,
-                            valid_until: now.plus(queue.position_ttl + queue.sleep),
-                        });
-                    } else {
-                        state.leave_queue(key.name(), &claim.value, now);
-                    }
-                }
-            }
-            Acquired::Refused(Refusal {
-                holders,
-                had_position,
-                ..Refusal::default()
-            })
-        })
+        self.change(|state| state.acquire(claim, request, now))
     }
 
     pub(super) fn renew(&self, claim: &Claim, ttl: Duration, now: BootInstant) -> Renewed {
@@ -201,29 +166,7 @@ impl LockTable {
     }
 
     pub(super) fn release(&self, claim: &Claim, release: Release, now: BootInstant) -> Released {
-        self.change(|state| {
-            let (_, number) = state.arrival(now);
-            let Some(lock) = state.locks.get_mut(claim.name()) else {
-                return Released::Missing;
-            };
-            let released = lock.release(&claim.value, release.after, now);
-            // Requests run on their callers' threads, so the successor may have left already.
-            // Nobody would remove its position then.
-            if let Some(successor) = release.successor.filter(|next| next.waiter.strong_count() > 0) {
-                lock.join(WaitEntry {
-                    value: successor.value,
-                    calls: successor.calls,
-                    since: (now.minus(successor.waited), number),
-                    valid_until: now.plus(POSITION_TTL),
-                });
-            }
-            // With other holders or `hold_at_least`, the waiters must learn when the lock expires.
-            let told = lock.waiting.iter().filter(|_| !lock.holders.is_empty());
-            let tokens: Vec<_> = told.map(|entry| entry.value.token.to_string()).collect();
-            tokens.iter().for_each(|token| state.notify(token));
-            state.settle(claim.name(), now);
-            released
-        })
+        self.change(|state| state.release(claim, release, now))
     }
 
     pub(super) fn inspect(&self, name: &str, now: BootInstant) -> Option<HeldLock> {
@@ -246,15 +189,22 @@ impl LockTable {
 
     pub(super) fn force_release(&self, name: &str, by: &str, only: Option<&str>, now: BootInstant) -> bool {
         self.change(|state| {
-            let lock = state.held_lock(name, now);
-            let oldest = lock.as_ref().and_then(|lock| lock.holders.first());
-            if only.is_some_and(|only| oldest.is_none_or(|holder| holder.value.token.to_string() != only)) {
+            let mut holders = Vec::new();
+            if let Some(lock) = state.held_lock(name, now) {
+                let oldest = lock.holders[0].value.token;
+                if only.is_some_and(|only| oldest.to_string() != only) {
+                    return false;
+                }
+                holders = std::mem::take(&mut lock.holders);
+            } else if only.is_some() {
                 return false;
             }
-            let holders = lock.map(|lock| std::mem::take(&mut lock.holders)).unwrap_or_default();
             for holder in &holders {
-                state.released_by_force.truncate(MAX_FORCED_RELEASES - 1);
-                state.released_by_force.push_front((holder.value.token, by.to_owned()));
+                state.forced_releases.truncate(MAX_FORCED_RELEASES - 1);
+                state.forced_releases.push_front(ForcedRelease {
+                    token: holder.value.token,
+                    by: by.to_owned(),
+                });
             }
             state.settle(name, now);
             !holders.is_empty()
@@ -263,22 +213,25 @@ impl LockTable {
 
     pub(super) fn released_by(&self, token: Uuid) -> Option<String> {
         let state = self.state();
-        let mut released = state.released_by_force.iter();
-        released.find_map(|(of, by)| (*of == token).then(|| by.clone()))
+        let release = state.forced_releases.iter().find(|release| release.token == token)?;
+        Some(release.by.clone())
     }
 
     #[cfg(feature = "once")]
     pub(super) fn store_result(&self, name: &str, result: &str, result_ttl: Duration, now: BootInstant) -> bool {
         let mut state = self.state();
-        state.results.retain(|_, (_, until)| *until > now);
-        let entry = state.results.entry(name.to_owned());
-        let (cached, _) = entry.or_insert_with(|| (result.into(), now.plus(result_ttl)));
-        **cached == *result
+        state.results.retain(|_, cached| cached.expires > now);
+        let cached = state.results.entry(name.to_owned()).or_insert_with(|| CachedResult {
+            record: result.into(),
+            expires: now.plus(result_ttl),
+        });
+        *cached.record == *result
     }
 
     #[cfg(feature = "once")]
     pub(super) fn forget(&self, name: &str, now: BootInstant) -> bool {
-        self.state().results.remove(name).is_some_and(|(_, until)| until > now)
+        let removed = self.state().results.remove(name);
+        removed.is_some_and(|cached| cached.expires > now)
     }
 
     /// Returns this table's time, in milliseconds since 1970.
@@ -301,9 +254,117 @@ impl LockTable {
 }
 
 impl LockTableState {
-    fn arrival(&mut self, time: BootInstant) -> Arrival {
+    fn acquire(&mut self, claim: &Claim, request: AcquireRequest, now: BootInstant) -> Acquired {
+        #[cfg(feature = "once")]
+        if request.max_result_len.is_some()
+            && let Some(cached) = self.results.get(claim.name())
+            && cached.expires > now
+        {
+            let record = Arc::clone(&cached.record);
+            self.leave_queue(claim.name(), &claim.value, now);
+            return Acquired::Cached(Some(record));
+        }
+        // A claim has the same arrival in all queues, or two claims could wait for each other.
+        let mut since = self.next_arrival(now.minus(request.waited));
+        let mut refusal = Refusal::default();
+        for key in claim.keys.all() {
+            if let Some(own) = self.position(key.name(), &claim.value) {
+                since = own.since;
+                refusal.had_position |= own.valid_until > now;
+            }
+        }
+        for (key_index, key) in claim.keys.all().iter().enumerate() {
+            if let Some(blocker) = self.blocker(key.name(), &claim.value, since, now) {
+                refusal.holders.push(StoredLock { key_index, ..blocker });
+            }
+        }
+        if refusal.holders.is_empty() {
+            return self.grant(claim, request, now);
+        }
+        if let Some(queue) = request.queue {
+            self.update_positions(claim, queue, &refusal, since, now);
+        }
+        Acquired::Refused(refusal)
+    }
+
+    fn position(&self, name: &str, value: &OwnerToken) -> Option<&WaitEntry> {
+        let lock = self.locks.get(name)?;
+        Some(&lock.waiting[lock.waiting_index(value)?])
+    }
+
+    /// Returns the holder or waiter that blocks the claim `value` on the lock `name`, if any.
+    fn blocker(&mut self, name: &str, value: &OwnerToken, since: Arrival, now: BootInstant) -> Option<StoredLock> {
+        // A holder that expires wakes nobody.
+        let first = self.locks.get(name)?.waiting.first();
+        if first.is_some_and(|first| first.is_asleep(now)) {
+            self.settle(name, now);
+        }
+        let lock = self.locks.get_mut(name)?;
+        lock.remove_expired(now);
+        lock.blocker(value, since, now)
+    }
+
+    /// Gives a refused claim the positions that [`WaitsFor`] describes, and removes its others.
+    fn update_positions(
+        &mut self,
+        claim: &Claim,
+        queue: QueueRequest,
+        refusal: &Refusal,
+        since: Arrival,
+        now: BootInstant,
+    ) {
+        for (index, key) in claim.keys.all().iter().enumerate() {
+            let is_wanted = queue.waits_for == WaitsFor::All || queue.waits_for == WaitsFor::Key(index);
+            let refuses = refusal.holders.iter().any(|holder| holder.key_index == index);
+            if is_wanted && (refuses || self.position(key.name(), &claim.value).is_some()) {
+                self.locks.entry(key.name().into()).or_default().join(WaitEntry {
+                    value: claim.value.clone(),
+                    calls: queue.calls,
+                    since,
+                    valid_until: now.plus(queue.position_ttl + queue.sleep),
+                });
+            } else {
+                self.leave_queue(key.name(), &claim.value, now);
+            }
+        }
+    }
+
+    fn release(&mut self, claim: &Claim, release: Release, now: BootInstant) -> Released {
+        let arrival = self.next_arrival(now);
+        let Some(lock) = self.locks.get_mut(claim.name()) else {
+            return Released::Missing;
+        };
+        let released = lock.release(&claim.value, release.after, now);
+        // Requests run on their callers' threads, so the successor may have left already. Nobody
+        // would remove its position then.
+        if let Some(successor) = release.successor
+            && successor.waiter.strong_count() > 0
+        {
+            lock.join(WaitEntry {
+                value: successor.value,
+                calls: successor.calls,
+                since: Arrival {
+                    time: now.minus(successor.waited),
+                    ..arrival
+                },
+                valid_until: now.plus(POSITION_TTL),
+            });
+        }
+        // With other holders or `hold_at_least`, the waiters must learn when the lock expires.
+        if !lock.holders.is_empty() {
+            let tokens: Vec<Uuid> = lock.waiting.iter().map(|entry| entry.value.token).collect();
+            self.notify_waiters(&tokens);
+        }
+        self.settle(claim.name(), now);
+        released
+    }
+
+    fn next_arrival(&mut self, time: BootInstant) -> Arrival {
         self.last_arrival += 1;
-        (time, self.last_arrival)
+        Arrival {
+            time,
+            number: self.last_arrival,
+        }
     }
 
     fn unix_micros(&self, now: BootInstant) -> u64 {
@@ -323,7 +384,7 @@ impl LockTableState {
     fn held_lock(&mut self, name: &str, now: BootInstant) -> Option<&mut Lock> {
         let lock = self.locks.get_mut(name)?;
         lock.holders.retain(|holder| holder.expires > now);
-        (!lock.holders.is_empty()).then_some(lock)
+        if lock.holders.is_empty() { None } else { Some(lock) }
     }
 
     /// Makes the claim a holder of all its locks, or resets its ttl if it already holds them.
@@ -332,9 +393,7 @@ impl LockTableState {
         let mut most_holders = 0;
         for key in claim.keys.all() {
             let lock = self.locks.entry(key.name().into()).or_default();
-            lock.holders.retain(|other| other.value.token != claim.value.token);
-            lock.holders.reserve_exact(usize::from(lock.holders.is_empty()));
-            lock.holders.push(LockHolder {
+            lock.add_holder(LockHolder {
                 value: claim.value.clone(),
                 expires: now.plus(request.ttl),
             });
@@ -367,20 +426,27 @@ impl LockTableState {
         };
         lock.remove_expired(now);
         if !lock.is_used(now) {
-            return drop(self.locks.remove(name));
+            self.locks.remove(name);
+            return;
         }
         let front = lock
             .waiting
             .iter()
             .take_while(|entry| lock.admits(&entry.value, entry.since));
-        let mut tokens: Vec<_> = front.map(|entry| entry.value.token.to_string()).collect();
+        let mut tokens: Vec<Uuid> = front.map(|entry| entry.value.token).collect();
         if !tokens.is_empty() {
             for sleeper in lock.waiting.iter_mut().filter(|entry| entry.is_asleep(now)) {
                 sleeper.valid_until = now.plus(POSITION_TTL);
-                tokens.push(sleeper.value.token.to_string());
+                tokens.push(sleeper.value.token);
             }
         }
-        tokens.iter().for_each(|token| self.notify(token));
+        self.notify_waiters(&tokens);
+    }
+
+    fn notify_waiters(&mut self, tokens: &[Uuid]) {
+        for token in tokens {
+            self.notify(&token.to_string());
+        }
     }
 
     fn notify(&mut self, name: &str) {
@@ -425,10 +491,25 @@ impl Lock {
         self.waiting.retain(|waiting| waiting.valid_until > now);
     }
 
+    /// Adds a holder, or replaces it if its claim already holds the lock.
+    fn add_holder(&mut self, holder: LockHolder) {
+        if let Some(own) = self.holder_index(&holder.value) {
+            self.holders.remove(own);
+        }
+        // Most locks never have a second holder, and `push` would allocate room for four.
+        if self.holders.is_empty() {
+            self.holders.reserve_exact(1);
+        }
+        self.holders.push(holder);
+    }
+
     /// Inserts an entry in arrival order, or refreshes it if it is already in the queue.
     fn join(&mut self, entry: WaitEntry) {
         match self.waiting_index(&entry.value) {
-            Some(own) => (self.waiting[own].calls, self.waiting[own].valid_until) = (entry.calls, entry.valid_until),
+            Some(own) => {
+                self.waiting[own].calls = entry.calls;
+                self.waiting[own].valid_until = entry.valid_until;
+            }
             None => {
                 let index = self.waiting.partition_point(|other| other.since <= entry.since);
                 self.waiting.insert(index, entry);
@@ -440,24 +521,32 @@ impl Lock {
     /// [`Backend::acquire`](crate::backend::Backend::acquire) for the rule.
     fn admits(&self, value: &OwnerToken, since: Arrival) -> bool {
         let shares = |other: &OwnerToken| other.mode.is_compatible(value.mode);
-        let is_older = |entry: &&WaitEntry| entry.value.token != value.token && entry.since <= since;
-        let older = || self.waiting.iter().take_while(is_older);
-        let holders = self.holders.len();
-        let still_fits = |(ahead, entry): (usize, &WaitEntry)| holders + ahead + 1 < entry.value.mode.capacity();
-        self.holders.iter().all(|holder| shares(&holder.value))
-            && older().all(|entry| shares(&entry.value))
-            && older().enumerate().all(still_fits)
-            && holders + older().count() < value.mode.capacity()
+        if !self.holders.iter().all(|holder| shares(&holder.value)) {
+            return false;
+        }
+        // The holders, and the older positions that were counted so far.
+        let mut taken = self.holders.len();
+        for entry in &self.waiting {
+            if entry.value.token == value.token || entry.since > since {
+                break;
+            }
+            taken += 1;
+            // The position must still fit once the claim is counted.
+            if !shares(&entry.value) || taken >= entry.value.mode.capacity() {
+                return false;
+            }
+        }
+        taken < value.mode.capacity()
     }
 
     /// Returns the holder or waiter that blocks the claim `value`, or `None` if the claim can have
-    /// this lock. The result's `remaining` is the time until the blocker expires.
-    fn refusal(&mut self, value: &OwnerToken, since: Arrival, now: BootInstant) -> Option<StoredLock> {
-        self.remove_expired(now);
+    /// this lock. The result's `remaining` is the time until the blocker expires. The expired
+    /// holders and entries must have been removed.
+    fn blocker(&self, value: &OwnerToken, since: Arrival, now: BootInstant) -> Option<StoredLock> {
         if self.holder_index(value).is_some() || self.admits(value, since) {
             return None;
         }
-        let Some(oldest) = self.stored(now) else {
+        let Some(mut oldest) = self.stored(now) else {
             let first = self.waiting.first()?;
             return Some(StoredLock::new(first.value.text(), Some(first.valid_until.since(now))));
         };
@@ -465,14 +554,14 @@ impl Lock {
             .holders
             .iter()
             .filter(|holder| holder.value.mode.is_compatible(value.mode));
-        let first_end = sharing.map(|holder| holder.expires.since(now)).min();
-        // There may be room as soon as the position of a waiter that is not polled expires.
-        let ahead = self.waiting.iter().take_while(|entry| entry.value.token != value.token);
-        let first_end = first_end.map(|end| ahead.map(|entry| entry.valid_until.since(now)).fold(end, Duration::min));
-        Some(StoredLock {
-            remaining: first_end.or(oldest.remaining),
-            ..oldest
-        })
+        if let Some(mut first_end) = sharing.map(|holder| holder.expires).min() {
+            // There may be room as soon as the position of a waiter that is not polled expires.
+            for entry in self.waiting.iter().take_while(|entry| entry.value.token != value.token) {
+                first_end = first_end.min(entry.valid_until);
+            }
+            oldest.remaining = Some(first_end.since(now));
+        }
+        Some(oldest)
     }
 
     fn release(&mut self, value: &OwnerToken, after: AfterRelease, now: BootInstant) -> Released {
@@ -487,7 +576,9 @@ impl Lock {
         };
         match after {
             AfterRelease::TakenFor(remaining) => self.holders[index].expires = now.plus(remaining),
-            AfterRelease::Nothing => drop(self.holders.remove(index)),
+            AfterRelease::Nothing => {
+                self.holders.remove(index);
+            }
         }
         Released::Done
     }

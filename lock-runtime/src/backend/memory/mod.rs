@@ -83,7 +83,11 @@ impl Drop for MemoryBackend {
         names.fence = names.fence.max(self.store.last_fence());
         #[cfg(feature = "queue")]
         if let Some(named) = self.name.as_ref().and_then(|name| names.stores.get_mut(name)) {
-            named.kept_for_jobs = self.store.has_jobs().then(|| Arc::clone(&self.store));
+            named.kept_for_jobs = if self.store.has_jobs() {
+                Some(Arc::clone(&self.store))
+            } else {
+                None
+            };
         }
     }
 }
@@ -154,12 +158,13 @@ impl Admin for MemoryBackend {
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
-        let (store, prefix) = (Arc::clone(&self.store), prefix.to_owned());
-        let mut last = None;
+        let store = Arc::clone(&self.store);
+        let prefix = prefix.to_owned();
+        let mut after = Bound::Included(prefix.clone());
         Box::pin(stream::iter(std::iter::from_fn(move || {
-            let after = last.as_deref().map_or(Bound::Included(&*prefix), Bound::Excluded);
-            let (page, end) = store.list(&prefix, after, Clock::for_caller().now())?;
-            last = Some(end);
+            let now = Clock::for_caller().now();
+            let (page, end) = store.list(&prefix, after.as_ref().map(String::as_str), now)?;
+            after = Bound::Excluded(end);
             Some(Ok(page))
         })))
     }
@@ -181,7 +186,8 @@ impl crate::backend::ResultBackend for MemoryBackend {
     }
 
     fn store<'a>(&'a self, request: crate::backend::StoreResult<'a>, _timeout: Duration) -> BackendFuture<'a, bool> {
-        let (claim, result) = (request.claim, request.result);
+        let claim = request.claim;
+        let result = request.result;
         let now = Clock::for_caller().now();
         let is_first = self.store.store_result(claim.name(), &result.record, result.ttl, now);
         if let Some(after) = request.release {

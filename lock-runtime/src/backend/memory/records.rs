@@ -21,7 +21,8 @@ impl RecordBackend for MemoryBackend {
             written_ms: self.store.unix_millis(),
             text: record.text.clone(),
         };
-        let (mut records, key) = (self.store.records.lock(), (name.to_owned(), record.kind));
+        let key = (name.to_owned(), record.kind);
+        let mut records = self.store.records.lock();
         if record.kind == RecordKind::Waits {
             records
                 .retain(|(_, kind), old| *kind != record.kind || old.written_ms + record.retention_ms > new.written_ms);

@@ -73,14 +73,13 @@ fn pages_list_each_lock_with_prefix_once() {
     for other in ["a", "a;", "b"] {
         table.acquire(&claim_of(other, 1), REQUEST, at(0));
     }
-    let (mut names, mut pages, mut last) = (Vec::new(), 0, None);
-    while let Some((page, end)) = table.list(
-        "a:",
-        last.as_deref().map_or(Bound::Included("a:"), Bound::Excluded),
-        at(0),
-    ) {
+    let mut names = Vec::new();
+    let mut pages = 0;
+    let mut after = Bound::Included("a:".to_owned());
+    while let Some((page, end)) = table.list("a:", after.as_ref().map(String::as_str), at(0)) {
         names.extend(page.into_iter().map(|held| held.name));
-        (pages, last) = (pages + 1, Some(end));
+        pages += 1;
+        after = Bound::Excluded(end);
     }
     assert!(names.is_sorted() && names.iter().all(|name| name.starts_with("a:")));
     assert_eq!((names.len(), pages), (LOCKS_PER_PAGE * 2 + 1, 3));
