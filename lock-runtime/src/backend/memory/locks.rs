@@ -137,6 +137,7 @@ impl LockTable {
     /// Calls `change` under the mutex, and then notifies the subscribers.
     fn change<T>(&self, change: impl FnOnce(&mut LockTableState) -> T) -> T {
         let mut state = self.state();
+        debug_assert!(state.pending.is_empty(), "each change sends its own notifications");
         let output = change(&mut state);
         let pending = std::mem::take(&mut state.pending);
         drop(state);
@@ -374,6 +375,7 @@ impl LockTableState {
     /// Reserves `count` fencing tokens. The first is the time in microseconds, or the last token
     /// plus one if that is larger.
     fn next_fences(&mut self, now: BootInstant, count: u64) -> Fences {
+        debug_assert!(count > 0, "a grant reserves a token, or the next grant could repeat it");
         let first = self.unix_micros(now).max(self.last_fence + 1);
         self.last_fence = first + count - 1;
         let first = Fence::from(first);
@@ -401,6 +403,10 @@ impl LockTableState {
             if !lock.waiting.is_empty() {
                 self.leave_queue(key.name(), &claim.value, now);
             }
+            debug_assert!(
+                self.position(key.name(), &claim.value).is_none(),
+                "a grant ends the claim's position"
+            );
         }
         let free_permits = match claim.value.mode {
             LockMode::Permits(permits) => permits.saturating_sub(u32::try_from(most_holders).unwrap_or(u32::MAX)),
@@ -495,7 +501,18 @@ impl Lock {
     fn add_holder(&mut self, holder: LockHolder) {
         if let Some(own) = self.holder_index(&holder.value) {
             self.holders.remove(own);
+        } else {
+            debug_assert!(
+                self.holders.len() < holder.value.mode.capacity(),
+                "a new holder has a permit"
+            );
         }
+        debug_assert!(
+            self.holders
+                .iter()
+                .all(|other| other.value.mode.is_compatible(holder.value.mode)),
+            "the holders of a lock have compatible modes"
+        );
         // Most locks never have a second holder, and `push` would allocate room for four.
         if self.holders.is_empty() {
             self.holders.reserve_exact(1);
@@ -515,6 +532,10 @@ impl Lock {
                 self.waiting.insert(index, entry);
             }
         }
+        debug_assert!(
+            self.waiting.is_sorted_by_key(|entry| entry.since),
+            "a wait queue is in arrival order"
+        );
     }
 
     /// Returns true if the claim `value`, which arrived at `since`, may hold the lock now. See
