@@ -82,11 +82,10 @@ pub(in crate::backend) async fn retried_dead_letter_goes_last_in_its_group(fixtu
 }
 
 pub(in crate::backend) async fn retried_dead_letter_gets_all_attempts_back(fixture: StoreFixture) {
-    let (max_attempts, delay) = (2, Duration::from_millis(1));
     let id = fixture
         .stored(NewJob {
-            max_attempts,
-            delay,
+            max_attempts: 2,
+            delay: Duration::from_millis(1),
             ..call("a")
         })
         .await;

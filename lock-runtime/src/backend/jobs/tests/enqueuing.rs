@@ -40,7 +40,8 @@ pub(in crate::backend) async fn repeated_enqueue_leaves_leased_job_unchanged(fix
 }
 
 pub(in crate::backend) async fn repeated_enqueue_does_not_revive_ended_job(fixture: StoreFixture) {
-    let (done, cancelled) = (call("a"), call("b"));
+    let done = call("a");
+    let cancelled = call("b");
     fixture.store(&done).await;
     fixture.settle(&fixture.lease_one().await, JobResult::Done).await;
     fixture.store(&cancelled).await;

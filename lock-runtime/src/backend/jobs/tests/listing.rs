@@ -87,7 +87,8 @@ pub(in crate::backend) async fn waiting_jobs_are_listed_by_due_time(fixture: Sto
         let delay = Duration::from_secs(seconds);
         fixture.delayed_by(group, delay).await
     };
-    let (last, first) = (retrying("a", 300).await, retrying("d", 100).await);
+    let last = retrying("a", 300).await;
+    let first = retrying("d", 100).await;
     let middle = retrying("b", 200).await;
     let mut due = Vec::new();
     for group in ["c", "a", "b"] {

@@ -127,7 +127,11 @@ impl StoreFixture {
                 assert!(self.start(&job, SHORT).await);
                 last = job;
             }
-            (!leases.dead.is_empty()).then(|| dead_ids(&leases))
+            if leases.dead.is_empty() {
+                None
+            } else {
+                Some(dead_ids(&leases))
+            }
         });
         assert_eq!(given_up.await, [id]);
         last

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::table::{JobPhase, JobTable};
+use super::table::{JobPhase, JobTable, KnownWorker, Parked};
 use crate::backend::jobs::{
     DeadJob, FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS,
     SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, WORKER_STOPPED, retry_delay,
@@ -26,30 +26,39 @@ impl JobTable {
                 reply.leased.extend(self.leased_job(id, token, now));
                 continue;
             }
-            let due = || self.heads.first().filter(|(from, _)| *from <= now);
             let next = supported.find(|id| matches!(self.phase(*id), Some(JobPhase::Unsupported { .. })));
-            if let Some(id) = next.or_else(|| due().map(|(_, id)| *id)) {
+            if let Some(id) = next.or_else(|| self.first_due(now)) {
                 let until = now.saturating_add(millis(request.lease));
                 self.start_lease(id, token, until, &request.worker);
                 reply.leased.extend(self.leased_job(id, token, now));
             }
         }
         self.check_unsupported(request, &mut reply, now);
-        let next = self.heads.first().into_iter().chain(self.running.first());
-        let next = next
-            .map(|(at, _)| *at)
-            .chain(self.scheduled.keys().next().map(|(at, _)| *at))
-            .chain(self.next_death(request, now));
-        reply.next = next.map(|at| Duration::from_millis(at.saturating_sub(now))).min();
+        let events = [
+            self.heads.first().map(|(from, _)| *from),
+            self.running.first().map(|(until, _)| *until),
+            self.scheduled.keys().next().map(|(due, _)| *due),
+            self.next_death(request, now),
+        ];
+        let next = events.into_iter().flatten().min();
+        reply.next = next.map(|at| Duration::from_millis(at.saturating_sub(now)));
         reply
+    }
+
+    /// Returns the job that has been ready to be leased for the longest time.
+    fn first_due(&self, now: u64) -> Option<Uuid> {
+        let &(from, id) = self.heads.first()?;
+        if from <= now { Some(id) } else { None }
     }
 
     /// Returns when the oldest unsupported job may become a dead letter.
     fn next_death(&self, request: &LeaseJobsRequest, now: u64) -> Option<u64> {
         let expires = self.unsupported.keys().next()?.div_ceil(1_000) + millis(request.max_unsupported_time);
+        if expires > now {
+            return Some(expires);
+        }
         // An expired job is still here only because some worker has not checked it.
-        let forgotten = self.workers.values().map(|(_, until)| *until).min();
-        if expires > now { Some(expires) } else { forgotten }
+        self.workers.values().map(|worker| worker.forgotten_at).min()
     }
 
     /// Adds to the reply the unsupported jobs that this worker has not seen yet, so that it can
@@ -63,13 +72,17 @@ impl JobTable {
             self.workers.clear();
             return;
         }
-        self.workers.retain(|_, (_, until)| *until > now);
-        let until = now + millis(request.max_unsupported_time);
-        self.workers.insert(request.worker_id, (request.last_checked, until));
+        self.workers.retain(|_, worker| worker.forgotten_at > now);
+        let worker = KnownWorker {
+            last_checked: request.last_checked,
+            forgotten_at: now + millis(request.max_unsupported_time),
+        };
+        self.workers.insert(request.worker_id, worker);
         let died_until = now
             .saturating_sub(millis(request.max_unsupported_time))
             .saturating_mul(1_000);
-        let all_checked = self.workers.values().map(|(until, _)| *until).min().unwrap_or_default();
+        let checked = self.workers.values().map(|worker| worker.last_checked);
+        let all_checked = checked.min().unwrap_or_default();
         let expired = self.unsupported.range(..=died_until.min(all_checked));
         let expired: Vec<Uuid> = expired.map(|(_, id)| *id).collect();
         for id in expired {
@@ -92,11 +105,14 @@ impl JobTable {
     }
 
     fn expire_leases(&mut self, now: u64, dead: &mut Vec<DeadJob>) {
-        while let Some(&(_, id)) = self.running.first().filter(|(until, _)| *until <= now) {
+        while let Some(&(until, id)) = self.running.first()
+            && until <= now
+        {
             let Some(job) = self.jobs.get_mut(&id) else {
                 return;
             };
-            let (cause, error) = (EXHAUSTED.to_owned(), WORKER_STOPPED.to_owned());
+            let cause = EXHAUSTED.to_owned();
+            let error = WORKER_STOPPED.to_owned();
             let is_started = matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token));
             if is_started {
                 let delay = retry_delay(job.delay, job.attempts_made);
@@ -131,7 +147,8 @@ impl JobTable {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
-        (job.cause, job.parked) = (None, None);
+        job.cause = None;
+        job.parked = None;
         let worker = worker.to_owned();
         job.phase = JobPhase::Running { token, until, worker };
         self.running.insert((until, id));
@@ -140,8 +157,11 @@ impl JobTable {
 
     fn dead_job(&self, id: Uuid) -> Option<DeadJob> {
         let job = self.jobs.get(&id)?;
-        let (group, payload) = (job.group.clone(), job.payload.clone());
-        Some(DeadJob { id, group, payload })
+        Some(DeadJob {
+            id,
+            group: job.group.clone(),
+            payload: job.payload.clone(),
+        })
     }
 
     fn leased_job(&self, id: Uuid, token: Uuid, now: u64) -> Option<LeasedJob> {
@@ -179,17 +199,21 @@ impl JobTable {
     }
 
     pub(super) fn park(&mut self, id: Uuid, token: Uuid, until: u64) -> bool {
-        if self.jobs.get(&id).is_some_and(|job| job.started == Some(token)) || !self.extend(id, token, until) {
+        if self.jobs.get(&id).is_some_and(|job| job.started == Some(token)) {
+            return false;
+        }
+        if !self.extend(id, token, until) {
             return false;
         }
         self.leave_phase(id);
         if let Some(job) = self.jobs.get_mut(&id) {
-            if let JobPhase::Running { worker, .. } =
-                std::mem::replace(&mut job.phase, JobPhase::Waiting { head: None })
-            {
-                job.parked = Some((token, worker));
+            let previous = std::mem::replace(&mut job.phase, JobPhase::Waiting { head: None });
+            if let JobPhase::Running { worker, .. } = previous {
+                job.parked = Some(Parked { token, worker });
             }
-            job.error.take_if(|_| job.attempts_made + job.stalls == 0);
+            if !job.has_failed() {
+                job.error = None;
+            }
             self.waiting.insert((job.due, id));
         }
         self.set_head(id, until);
@@ -198,8 +222,12 @@ impl JobTable {
 
     /// Returns the worker, if the job is parked under the job lease `token`.
     fn parked_by(&self, id: Uuid, token: Uuid) -> Option<String> {
-        let (parked, worker) = self.jobs.get(&id)?.parked.as_ref()?;
-        (*parked == token).then(|| worker.clone())
+        let parked = self.jobs.get(&id)?.parked.as_ref()?;
+        if parked.token == token {
+            Some(parked.worker.clone())
+        } else {
+            None
+        }
     }
 
     fn unpark(&mut self, id: Uuid, token: Uuid, until: u64) {
@@ -211,8 +239,9 @@ impl JobTable {
     pub(super) fn start(&mut self, id: Uuid, token: Uuid, until: u64) -> bool {
         self.unpark(id, token, until);
         let is_valid = self.extend(id, token, until);
-        if let Some(job) = self.jobs.get_mut(&id).filter(|_| is_valid) {
-            (job.started, job.digest) = (Some(token), None);
+        if is_valid && let Some(job) = self.jobs.get_mut(&id) {
+            job.started = Some(token);
+            job.digest = None;
         }
         is_valid
     }
@@ -232,7 +261,8 @@ impl JobTable {
             JobPhase::Dead { .. } => SettleReply::NotLeased,
             _ => {
                 if matches!(result, JobResult::Postponed { .. }) && job.expired == Some(lease_token) {
-                    (job.expired, job.attempts_made) = (None, job.attempts_made.saturating_sub(1));
+                    job.expired = None;
+                    job.attempts_made = job.attempts_made.saturating_sub(1);
                 }
                 SettleReply::NotLeased
             }
@@ -263,9 +293,10 @@ impl JobTable {
                 }
             }
             JobResult::Postponed { delay, error } => {
-                job.error = error
-                    .clone()
-                    .or(job.error.take_if(|_| job.attempts_made + job.stalls > 0));
+                // The error of a failed run stays, unless there is a newer one.
+                if error.is_some() || !job.has_failed() {
+                    job.error.clone_from(error);
+                }
                 job.due = now.saturating_add(millis(*delay));
             }
             JobResult::Dead { cause, error } => {

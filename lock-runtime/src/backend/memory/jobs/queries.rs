@@ -19,8 +19,10 @@ impl JobTable {
             self.dead.len(),
             self.scheduled.len(),
         ];
-        let ages = [&self.waiting, &self.running].map(|jobs| now.checked_sub(jobs.first()?.0));
-        let oldest_due = ages.into_iter().flatten().max();
+        // A running job is due again when its lease has expired.
+        let firsts = [self.waiting.first(), self.running.first()];
+        let earliest = firsts.into_iter().flatten().map(|(time, _)| *time).min();
+        let oldest_due = earliest.and_then(|time| now.checked_sub(time));
         JobCounts::new(
             jobs.map(|count| count as u64),
             oldest_due.map(Duration::from_millis),

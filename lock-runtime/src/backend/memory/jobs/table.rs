@@ -39,9 +39,8 @@ pub(super) struct JobTable {
     /// The last position given to an unsupported job. Positions must increase even if the clock is
     /// set back, or workers would skip jobs.
     pub(super) last_position: u64,
-    /// For each worker: the position of the last unsupported job that it has checked, and when it
-    /// is forgotten.
-    pub(super) workers: HashMap<Uuid, (u64, u64)>,
+    /// The workers that have polled since there are unsupported jobs.
+    pub(super) workers: HashMap<Uuid, KnownWorker>,
     /// The dead jobs by time of death. The second number keeps the order within a millisecond.
     pub(super) dead: BTreeMap<(u64, u64), Uuid>,
     /// Maps each job lease's token to its job id.
@@ -56,6 +55,18 @@ pub(super) struct JobTable {
     /// The current operation's notifications. They are sent after the table is unlocked, so that
     /// wakers do not run under the mutex.
     pub(super) notifications: Notifications,
+}
+
+pub(super) struct KnownWorker {
+    /// The position of the last unsupported job that the worker has checked.
+    pub(super) last_checked: u64,
+    pub(super) forgotten_at: u64,
+}
+
+/// The job lease of a parked job.
+pub(super) struct Parked {
+    pub(super) token: Uuid,
+    pub(super) worker: String,
 }
 
 pub(super) struct StoredJob {
@@ -78,11 +89,17 @@ pub(super) struct StoredJob {
     /// later reports that the function did not run, the attempt is given back.
     pub(super) expired: Option<Uuid>,
     pub(super) missed_slots: u32,
-    /// The token and the worker of the job lease, while the job is parked.
-    pub(super) parked: Option<(Uuid, String)>,
+    pub(super) parked: Option<Parked>,
     pub(super) phase: JobPhase,
     pub(super) cause: Option<String>,
     pub(super) error: Option<String>,
+}
+
+impl StoredJob {
+    /// Returns true if an attempt has failed, or a job lease has expired.
+    pub(super) fn has_failed(&self) -> bool {
+        self.attempts_made > 0 || self.stalls > 0
+    }
 }
 
 pub(super) enum JobPhase {
@@ -116,11 +133,9 @@ impl JobTable {
         if self.jobs.contains_key(&new.id) || self.ended.contains_key(&new.id) {
             return EnqueueReply::Stored;
         }
-        if let Some(last) = self.groups.get(&new.group).and_then(|group| group.values().last())
-            && self
-                .jobs
-                .get(last)
-                .is_some_and(|last| new.digest.is_some() && last.digest == new.digest)
+        if new.digest.is_some()
+            && let Some(last) = self.groups.get(&new.group).and_then(|group| group.values().last())
+            && self.jobs.get(last).is_some_and(|last| last.digest == new.digest)
         {
             return EnqueueReply::Coalesced(*last);
         }
@@ -129,8 +144,9 @@ impl JobTable {
             return EnqueueReply::Full(alive);
         }
         let due = match clock {
+            Clock::Real if new.due.after_ms == 0 => now.max(new.due.at_ms),
             // `now` is rounded down, and no job may be early.
-            Clock::Real => (now + new.due.after_ms + new.due.after_ms.min(1)).max(new.due.at_ms),
+            Clock::Real => (now + new.due.after_ms + 1).max(new.due.at_ms),
             Clock::Paused => (now + new.due.after_ms).max(self.paused_time(new.due.at_ms, now)),
         };
         let job = StoredJob {
@@ -180,7 +196,8 @@ impl JobTable {
 
     fn schedule(&mut self, id: Uuid, mut job: StoredJob) {
         self.sequence += 1;
-        (job.sequence, job.phase) = (self.sequence, JobPhase::Scheduled);
+        job.sequence = self.sequence;
+        job.phase = JobPhase::Scheduled;
         self.scheduled.insert((job.due, job.sequence), id);
         self.jobs.insert(id, job);
         self.notifications.jobs_changed = true;
@@ -188,7 +205,11 @@ impl JobTable {
 
     /// Lets the scheduled jobs that are due join their groups.
     pub(super) fn admit_scheduled(&mut self, now: u64) {
-        while let Some(first) = self.scheduled.first_entry().filter(|first| first.key().0 <= now) {
+        while let Some(first) = self.scheduled.first_entry() {
+            let (due, _) = *first.key();
+            if due > now {
+                break;
+            }
             let id = first.remove();
             if let Some(job) = self.jobs.remove(&id) {
                 self.append(id, job, now);
@@ -198,7 +219,8 @@ impl JobTable {
 
     fn append(&mut self, id: Uuid, mut job: StoredJob, now: u64) {
         self.sequence += 1;
-        (job.sequence, job.phase) = (self.sequence, JobPhase::Waiting { head: None });
+        job.sequence = self.sequence;
+        job.phase = JobPhase::Waiting { head: None };
         job.first_due = now;
         let group = self.groups.entry(job.group.clone()).or_default();
         group.insert(job.sequence, id);
@@ -233,7 +255,9 @@ impl JobTable {
             return;
         };
         match job.phase {
-            JobPhase::Scheduled => drop(self.scheduled.remove(&(job.due, job.sequence))),
+            JobPhase::Scheduled => {
+                self.scheduled.remove(&(job.due, job.sequence));
+            }
             JobPhase::Waiting { head } => {
                 self.waiting.remove(&(job.due, id));
                 if let Some(from) = head {
@@ -244,8 +268,12 @@ impl JobTable {
                 self.leases.remove(&token);
                 self.running.remove(&(until, id));
             }
-            JobPhase::Unsupported { position } => drop(self.unsupported.remove(&position)),
-            JobPhase::Dead { since } => drop(self.dead.remove(&since)),
+            JobPhase::Unsupported { position } => {
+                self.unsupported.remove(&position);
+            }
+            JobPhase::Dead { since } => {
+                self.dead.remove(&since);
+            }
         }
     }
 
@@ -282,7 +310,9 @@ impl JobTable {
     }
 
     fn store_result(&mut self, id: Uuid, end: FindReply, now: u64) {
-        while let Some(&(_, old)) = self.forget_queue.front().filter(|(until, _)| *until <= now) {
+        while let Some(&(until, old)) = self.forget_queue.front()
+            && until <= now
+        {
             self.ended.remove(&old);
             self.forget_queue.pop_front();
         }
@@ -346,8 +376,12 @@ impl JobTable {
         let swept: Vec<Uuid> = dead.take(limit).map(|(_, id)| *id).collect();
         for &id in &swept {
             match action {
-                DeadJobAction::Retry => drop(self.retry(id, now)),
-                DeadJobAction::Forget => drop(self.cancel(id, now)),
+                DeadJobAction::Retry => {
+                    self.retry(id, now);
+                }
+                DeadJobAction::Forget => {
+                    self.cancel(id, now);
+                }
             }
         }
         u64::try_from(swept.len()).unwrap_or(u64::MAX)

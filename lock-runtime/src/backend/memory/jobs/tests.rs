@@ -19,7 +19,8 @@ async fn named_store_lives_while_it_has_users_or_jobs() {
     const TIMEOUT: Duration = Duration::from_secs(10);
     let named = || MemoryBackend::named("it-has-calls");
     let store = {
-        let (user, another) = (named(), named());
+        let user = named();
+        let another = named();
         assert!(Arc::ptr_eq(&user.store, &another.store));
         Arc::downgrade(&user.store)
     };
