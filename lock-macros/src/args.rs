@@ -534,8 +534,10 @@ mod tests {
 
     #[test]
     fn stray_comma_is_rejected() {
-        assert_eq!(read(quote!(,)).1.len(), 1);
-        assert_eq!(read(quote!(reentrant,,)).1.len(), 1);
+        for tokens in [quote!(,), quote!(reentrant,,)] {
+            let (_, messages) = read(tokens);
+            assert_eq!(messages.len(), 1);
+        }
     }
 
     fn message(tokens: TokenStream) -> String {

@@ -81,7 +81,11 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
             }
         }
     };
-    let [declare_codec, cache, use_cached] = once_steps(&private, item).map(|step| has_once.then_some(step));
+    let [declare_codec, cache, use_cached] = if has_once {
+        once_steps(&private, item)
+    } else {
+        <[TokenStream; 3]>::default()
+    };
     let attributes = plan.stack().map(|plan| attribute(&private, plan, item));
 
     let destructure = drop_order::destructure_parameters(item);
@@ -525,20 +529,20 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         Some(Renew::Never) => Some(quote!(never_renew())),
     };
     let backoff = options.backoff.map(|(min, max)| {
-        let (min, max) = (constant(min), constant(max));
+        let min = constant(min);
+        let max = constant(max);
         quote_spanned!(mixed_site()=> backoff(#min, #max))
     });
-    // Ignore `permits` for jobs. It can only be 1 there, and a job needs an exclusive lock.
-    let permits = options.permits.as_ref().filter(|_| plan.queue.is_none());
-    let permits = permits.and_then(|permits| {
-        let permits = match permits {
-            Permits::Number(number) => Literal::u32_unsuffixed(*number).into_token_stream(),
-            Permits::Expression(expr) if is_constant(expr, item) => expr.into_token_stream(),
-            // The value is known only at run time, so `set_permits` generates the code for it.
-            Permits::Expression(_) => return None,
-        };
-        Some(quote_spanned!(mixed_site()=> permits(#permits)))
-    });
+    let permits = match &options.permits {
+        None => None,
+        // Ignore `permits` for jobs. It can only be 1 there, and a job needs an exclusive lock.
+        Some(_) if plan.queue.is_some() => None,
+        Some(Permits::Number(number)) => Some(Literal::u32_unsuffixed(*number).into_token_stream()),
+        Some(Permits::Expression(expr)) if is_constant(expr, item) => Some(expr.into_token_stream()),
+        // The value is known only at run time, so `set_permits` generates the code for it.
+        Some(Permits::Expression(_)) => None,
+    };
+    let permits = permits.map(|permits| quote_spanned!(mixed_site()=> permits(#permits)));
     let setters = [
         duration_setter("ttl", options.ttl.as_ref()),
         wait,

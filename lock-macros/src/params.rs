@@ -165,7 +165,7 @@ fn is_primitive(ty: &Type) -> bool {
 /// (`Pattern`).
 fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other_macros: bool) -> ParamKind {
     let bindings = patterns::bindings(pat);
-    let complete = match passing {
+    let mut complete = match passing {
         // Dropping a reference has no effect, so its pattern can stay in the signature.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
         // No other macro needs the pattern, so destructure it in the body.
@@ -174,8 +174,10 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
     };
     // A pattern must stay in the signature if another attribute macro uses one of its variables, as
     // in `#[instrument(fields(order = id))]`. Its unbound parts may then outlive the lock.
-    let is_used = || bindings.iter().any(|name| used.contains(name));
-    match complete.or_else(|| is_used().then(|| (pat.clone(), Vec::new()))) {
+    if complete.is_none() && bindings.iter().any(|name| used.contains(name)) {
+        complete = Some((pat.clone(), Vec::new()));
+    }
+    match complete {
         Some((pat, hidden)) => ParamKind::Complete {
             pat: Box::new(pat),
             bindings,

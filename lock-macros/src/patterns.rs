@@ -21,15 +21,21 @@ fn collect(pat: &Pat, names: &mut Vec<Ident>) {
                 collect(pat, names);
             }
         }
-        Pat::Or(pat) => pat.cases.iter().for_each(|pat| collect(pat, names)),
+        Pat::Or(pat) => collect_all(&pat.cases, names),
         Pat::Paren(pat) => collect(&pat.pat, names),
         Pat::Reference(pat) => collect(&pat.pat, names),
-        Pat::Slice(pat) => pat.elems.iter().for_each(|pat| collect(pat, names)),
-        Pat::Struct(pat) => pat.fields.iter().for_each(|field| collect(&field.pat, names)),
-        Pat::Tuple(pat) => pat.elems.iter().for_each(|pat| collect(pat, names)),
-        Pat::TupleStruct(pat) => pat.elems.iter().for_each(|pat| collect(pat, names)),
+        Pat::Slice(pat) => collect_all(&pat.elems, names),
+        Pat::Struct(pat) => collect_all(pat.fields.iter().map(|field| &*field.pat), names),
+        Pat::Tuple(pat) => collect_all(&pat.elems, names),
+        Pat::TupleStruct(pat) => collect_all(&pat.elems, names),
         Pat::Type(pat) => collect(&pat.pat, names),
         _ => {}
+    }
+}
+
+fn collect_all<'a>(pats: impl IntoIterator<Item = &'a Pat>, names: &mut Vec<Ident>) {
+    for pat in pats {
+        collect(pat, names);
     }
 }
 
@@ -45,7 +51,8 @@ fn may_be_constant(name: &Ident) -> bool {
 pub(crate) fn complete(pat: &Pat, prefix: &Ident) -> Option<(Pat, Vec<Ident>)> {
     let mut pat = pat.clone();
     let mut hidden = Vec::new();
-    name_wildcards(&mut pat, prefix, &mut hidden).then_some((pat, hidden))
+    let is_complete = name_wildcards(&mut pat, prefix, &mut hidden);
+    is_complete.then_some((pat, hidden))
 }
 
 /// Replaces each `_` in `pat`, and adds the new names to `hidden`. Returns false if some part of

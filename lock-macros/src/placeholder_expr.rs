@@ -19,8 +19,15 @@ pub(crate) fn parse_literal(literal: &LitStr, errors: &mut Errors) -> Option<Vec
         );
         return None;
     }
-    let report = |problems: Vec<_>| problems.into_iter().for_each(|problem| errors.over(literal, problem));
-    template::parse(&literal.value()).map_err(report).ok()
+    match template::parse(&literal.value()) {
+        Ok(parts) => Some(parts),
+        Err(problems) => {
+            for problem in problems {
+                errors.over(literal, problem);
+            }
+            None
+        }
+    }
 }
 
 /// Converts each placeholder to an expression such as `parameter.field`, with the span of the
@@ -182,7 +189,8 @@ pub(crate) fn braces(text: &str) -> Vec<(String, Placeholder)> {
 /// separator, and after the `+` of `'order:' + #id`.
 fn spring_variables(position: usize, text: &str) -> impl Iterator<Item = (String, Placeholder)> {
     text.match_indices('#').filter_map(move |(start, _)| {
-        let (before, after) = (&text[..start], &text[start + 1..]);
+        let before = &text[..start];
+        let after = &text[start + 1..];
         let is_variable =
             (position == 0 && start == 0) || before.ends_with(template::SEPARATORS) || before.trim_end().ends_with('+');
         let path = after

@@ -71,15 +71,19 @@ fn is_expanded(body: TokenStream) -> bool {
 /// Checks all attributes of a function, and returns the plan of the top one.
 pub(crate) fn check(top: Args, lower: Vec<Args>, item: Option<&Item>, errors: &mut Errors) -> Option<Plan> {
     let all: Vec<&Args> = [&top].into_iter().chain(&lower).collect();
-    for (position, args) in all.iter().enumerate().filter(|_| !lower.is_empty()) {
-        check_below(args, &all[..position], errors);
+    if !lower.is_empty() {
+        for (position, args) in all.iter().enumerate() {
+            check_below(args, &all[..position], errors);
+        }
     }
     let top = check::check(top, item, errors);
     let lower: Vec<_> = lower.into_iter().map(|args| check::check(args, item, errors)).collect();
     let mut top = top?;
     for mut plan in lower.into_iter().collect::<Option<Vec<_>>>()? {
         if top.options.policy == Policy::Queue {
-            plan.keys.iter().for_each(|key| queue_check::check_key(key, errors));
+            for key in &plan.keys {
+                queue_check::check_key(key, errors);
+            }
         }
         top.error = top.error.or(plan.error.take());
         top.krate = top.krate.or(plan.krate.take());
@@ -94,7 +98,8 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
     let any = |is_so: &dyn Fn(&Args) -> bool| upper.iter().any(|upper| is_so(upper));
     let on_lost = |args: &Args| args.on_lost.as_ref().map_or(OnLost::Abort, |given| given.value);
     let error = |args: &Args| args.error.as_ref().map(|given| given.at.to_string());
-    let (policy, is_below_once) = (args.policy(), any(&|upper| upper.has("once")));
+    let policy = args.policy();
+    let is_below_once = any(&|upper| upper.has("once"));
     let rules = [
         (
             "compensate",

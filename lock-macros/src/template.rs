@@ -169,10 +169,11 @@ fn check_separators(parts: &[Part]) -> Vec<String> {
                 if let Some(previous) = previous
                     && !between.contains(SEPARATORS)
                 {
-                    let (a, b) = (&previous.text, &placeholder.text);
+                    let first = &previous.text;
+                    let second = &placeholder.text;
                     problems.push(format!(
-                        "different values of `<{a}>` and `<{b}>` could produce the same key: separate the \
-                         placeholders with `:`, `/`, `|` or `#`, as in `<{a}>:<{b}>`"
+                        "different values of `<{first}>` and `<{second}>` could produce the same key: separate the \
+                         placeholders with `:`, `/`, `|` or `#`, as in `<{first}>:<{second}>`"
                     ));
                 }
                 previous = Some(placeholder);
@@ -192,12 +193,13 @@ fn check_length(parts: &[Part]) -> Option<String> {
             Part::Placeholder(_) => 0,
         })
         .sum();
-    (literal > MAX_KEY_BYTES).then(|| {
-        format!(
-            "the key is too long: its literal text alone is {literal} bytes, and the limit is {MAX_KEY_BYTES}; \
-            shorten the template"
-        )
-    })
+    if literal <= MAX_KEY_BYTES {
+        return None;
+    }
+    Some(format!(
+        "the key is too long: its literal text alone is {literal} bytes, and the limit is {MAX_KEY_BYTES}; \
+         shorten the template"
+    ))
 }
 
 #[cfg(test)]

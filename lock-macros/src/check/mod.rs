@@ -29,11 +29,14 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     check_compensate_needs_abort(&args, errors);
     check_exclusive_options(&args, errors);
     // The top attribute checks what concerns the whole function.
-    let function = item.filter(|_| args.lower_span.is_none());
+    let is_top = args.lower_span.is_none();
+    let function = if is_top { item } else { None };
     if let Some(item) = function {
         check_output(item, errors);
     }
-    if let Some((item, list)) = item.zip(args.key_list.as_ref()) {
+    if let Some(item) = item
+        && let Some(list) = &args.key_list
+    {
         placeholder_expr::reject_templates(list.at.clone(), item, errors);
     }
     let queue = function.and_then(|item| queue_check::check(&args, item, errors));
@@ -45,9 +48,9 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     let keys = check_keys(args.keys, item, &args.variables, errors);
     let keys = args.key_list.map(|given| vec![Key::List(given.value)]).or(keys);
     if policy == Policy::Queue {
-        keys.iter()
-            .flatten()
-            .for_each(|key| queue_check::check_key(key, errors));
+        for key in keys.iter().flatten() {
+            queue_check::check_key(key, errors);
+        }
     }
     let item = item?;
     let compensation = args
@@ -153,7 +156,8 @@ fn check_renew(args: &Args, errors: &mut Errors) {
 }
 
 fn check_max_hold(args: &Args, errors: &mut Errors) {
-    if let (Some((_, ttl)), Some((at, max_hold))) = (constant(args.ttl.as_ref()), constant(args.max_hold.as_ref()))
+    if let Some((_, ttl)) = constant(args.ttl.as_ref())
+        && let Some((at, max_hold)) = constant(args.max_hold.as_ref())
         && max_hold < ttl
     {
         let ttl = display(ttl);
@@ -209,7 +213,8 @@ fn check_fingerprint_needs_once(args: &Args, errors: &mut Errors) {
 }
 
 fn check_compensate_needs_abort(args: &Args, errors: &mut Errors) {
-    if let (Some(on_lost), Some(_)) = (&args.on_lost, &args.compensate)
+    if args.compensate.is_some()
+        && let Some(on_lost) = &args.on_lost
         && on_lost.value == OnLost::Continue
     {
         errors.at(
