@@ -22,7 +22,8 @@ use crate::fence::Fence;
 use crate::holder::StoredLock;
 
 /// The bounds of the time, a tenth of the ttl, after which a vote counts as slow.
-const SLOW_VOTE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const MIN_SLOW_VOTE: Duration = Duration::from_millis(50);
+const MAX_SLOW_VOTE: Duration = Duration::from_secs(1);
 
 /// Requests one server's vote. If this future is dropped, the server may still grant the lock; the
 /// claim's release then frees it.
@@ -70,7 +71,8 @@ impl QuorumServers {
         timeout: Duration,
     ) -> BackendResult<Acquired> {
         let background = self.background()?;
-        let (clock, started_at) = (background.clock, background.clock.now());
+        let clock = background.clock;
+        let started_at = clock.now();
         let pending_claim = self.add_claim(claim);
         let mut unfinished = UnfinishedClaim {
             servers: self,
@@ -79,13 +81,15 @@ impl QuorumServers {
             is_granted: false,
         };
         self.restart_guard.record_ttl(ttl);
-        let slow_vote = (ttl / 10).clamp(SLOW_VOTE.0, SLOW_VOTE.1).min(timeout);
+        let slow_vote = (ttl / 10).clamp(MIN_SLOW_VOTE, MAX_SLOW_VOTE).min(timeout);
         let proposal = self.proposals.next();
         let request = Arc::new(vote_script(claim, ttl, proposal));
         let counters = pending_claim.reset_counters();
         let mut votes = FanOut::new(self, &background, |server| {
-            let (pending_claim, request) = (Arc::clone(&pending_claim), Arc::clone(&request));
-            let (counters, health) = (Arc::clone(&counters), Arc::clone(&self.health[server]));
+            let pending_claim = Arc::clone(&pending_claim);
+            let request = Arc::clone(&request);
+            let counters = Arc::clone(&counters);
+            let health = Arc::clone(&self.health[server]);
             let vote = request_vote(pending_claim, server, self.members[server].clone(), request, timeout);
             vote.inspect(move |vote| {
                 health.record_vote(vote);
@@ -164,7 +168,9 @@ impl QuorumServers {
         let raise =
             async |(server, member): (usize, &RedisBackend)| (server, member.raise_fence(request, timeout).await);
         let mut replies: FuturesUnordered<_> = self.members.iter().enumerate().map(raise).collect();
-        let (mut raised, mut reached, mut failures) = (0, Vec::new(), Vec::new());
+        let mut raised = 0;
+        let mut reached = Vec::new();
+        let mut failures = Vec::new();
         let mut stragglers = Stragglers::new(self, &background, ttl);
         loop {
             let reply = stragglers.next(replies.next()).await;

@@ -91,10 +91,14 @@ fn merged(
         // `None` marks the end of a scan.
         scan.map_ok(Some).chain(stream::iter([Ok(None)]))
     });
-    let (mut ended, quorum, count) = (0, servers.quorum(), servers.members.len());
+    let quorum = servers.quorum();
+    let count = servers.members.len();
+    let mut ended = 0;
     let mut failures = Vec::new();
     let names = stream::select_all(scans).filter_map(move |page| {
-        ended += usize::from(matches!(&page, Ok(None)));
+        if matches!(page, Ok(None)) {
+            ended += 1;
+        }
         ready(match page {
             // End the stream once more than `count - quorum` scans have succeeded: every majority
             // then includes a scanned server, so no held lock is missed. `ended` also counts the
@@ -103,8 +107,11 @@ fn merged(
             Ok(names) => Some(Some(Ok(names.unwrap_or_default()))),
             Err(failure) => {
                 failures.push(failure);
-                let too_many = failures.len() >= quorum;
-                too_many.then(|| Some(Err(no_majority(std::mem::take(&mut failures), "replied"))))
+                if failures.len() >= quorum {
+                    Some(Some(Err(no_majority(std::mem::take(&mut failures), "replied"))))
+                } else {
+                    None
+                }
             }
         })
     });
@@ -161,7 +168,8 @@ impl QuorumServers {
             return Ok(Vec::new());
         }
         let mut requests: FuturesUnordered<_> = self.members.iter().map(|member| member.read_locks(names)).collect();
-        let (mut replies, mut failures) = (Vec::<Vec<Option<HeldLock>>>::new(), Vec::new());
+        let mut replies: Vec<Vec<Option<HeldLock>>> = Vec::new();
+        let mut failures = Vec::new();
         loop {
             let next = if replies.len() < self.quorum() {
                 requests.next().await

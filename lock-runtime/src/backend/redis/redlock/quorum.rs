@@ -213,7 +213,7 @@ impl ReleaseCount {
     /// Returns the result once no outstanding reply can change it.
     pub(super) fn result(&self) -> Option<Released> {
         let certain = self.done >= self.quorum || self.missing + self.taken > self.servers - self.quorum;
-        certain.then(|| self.final_result()).flatten()
+        if certain { self.final_result() } else { None }
     }
 
     /// Returns the result without waiting for the outstanding replies, or `None` if too few servers
@@ -270,17 +270,18 @@ pub(super) fn any_deleted(replies: Vec<BackendResult<bool>>, quorum: usize) -> B
 }
 
 fn require_majority<T>(replies: Vec<BackendResult<T>>, quorum: usize) -> BackendResult<Vec<T>> {
-    let (mut good, mut bad) = (Vec::new(), Vec::new());
+    let mut successes = Vec::new();
+    let mut failures = Vec::new();
     for reply in replies {
         match reply {
-            Ok(reply) => good.push(reply),
-            Err(failure) => bad.push(failure),
+            Ok(reply) => successes.push(reply),
+            Err(failure) => failures.push(failure),
         }
     }
-    if good.len() < quorum {
-        return Err(no_majority(bad, "replied"));
+    if successes.len() < quorum {
+        return Err(no_majority(failures, "replied"));
     }
-    Ok(good)
+    Ok(successes)
 }
 
 #[cfg(test)]
@@ -334,7 +335,9 @@ mod tests {
 
     fn vote_count<const N: usize>(servers: usize, votes: [BackendResult<Vote>; N]) -> VoteCount {
         let mut count = VoteCount::new(servers, servers / 2 + 1, PROPOSAL);
-        votes.into_iter().for_each(|vote| count.add(vote));
+        for vote in votes {
+            count.add(vote);
+        }
         count
     }
 
@@ -348,7 +351,9 @@ mod tests {
 
     fn release<const N: usize>(servers: usize, replies: [BackendResult<Released>; N]) -> ReleaseCount {
         let mut release = ReleaseCount::new(servers, servers / 2 + 1);
-        replies.into_iter().for_each(|reply| release.add(reply));
+        for reply in replies {
+            release.add(reply);
+        }
         release
     }
 
@@ -441,7 +446,9 @@ mod tests {
     #[test]
     fn conflict_reports_time_until_majority_is_free() {
         let held = |votes| vote_count(3, votes).final_result();
-        let (short, long, ever) = (Some(1), Some(9), None);
+        let short = Some(1);
+        let long = Some(9);
+        let ever = None;
         // This claim needs one more vote, so it waits for the rival's vote that expires first.
         assert_eq!(
             held([granted(1), busy("a", long), busy("a", short)]),

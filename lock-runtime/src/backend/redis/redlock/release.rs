@@ -62,7 +62,8 @@ impl QuorumServers {
                 wake,
                 servers: Arc::clone(self),
             };
-            let (releases, in_progress) = (self.releases.clone(), thread_exit::begin_release());
+            let releases = self.releases.clone();
+            let in_progress = thread_exit::begin_release();
             async move {
                 let _delays_exit = in_progress;
                 if release.is_needless() {

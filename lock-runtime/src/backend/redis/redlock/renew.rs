@@ -24,12 +24,15 @@ impl QuorumServers {
         let owned: Arc<Vec<(Claim, Duration)>> =
             Arc::new(claims.iter().map(|(claim, ttl)| ((*claim).clone(), *ttl)).collect());
         let servers = FanOut::new(self, &self.background()?, |server| {
-            let (member, owned) = (self.members[server].clone(), Arc::clone(&owned));
+            let member = self.members[server].clone();
+            let owned = Arc::clone(&owned);
             let health = Arc::clone(&self.health[server]);
             async move {
                 let claims: Vec<_> = owned.iter().map(|(claim, ttl)| (claim, *ttl)).collect();
                 let replies: Vec<_> = member.renew(&claims, timeout).collect().await;
-                replies.iter().take(1).for_each(|(_, reply)| health.record(reply));
+                if let Some((_, reply)) = replies.first() {
+                    health.record(reply);
+                }
                 (server, replies)
             }
         });
@@ -43,25 +46,21 @@ impl QuorumServers {
         let results = replies.map(Some).chain(stream::iter([None])).flat_map(move |replies| {
             let mut results = Vec::new();
             let Some((server, replies)) = replies else {
-                let undecided = counts
-                    .drain(..)
-                    .enumerate()
-                    .filter(|(_, count)| count.result().is_none());
-                results.extend(
-                    undecided.map(|(index, count)| (index, Err(no_majority(count.failures, "extended the lease")))),
-                );
+                for (index, count) in counts.drain(..).enumerate() {
+                    if count.result().is_none() {
+                        results.push((index, Err(no_majority(count.failures, "extended the lease"))));
+                    }
+                }
                 return stream::iter(results);
             };
             for (index, reply) in replies {
-                let (count, (claim, ttl)) = (&mut counts[index], claims[index]);
+                let count = &mut counts[index];
+                let (claim, ttl) = claims[index];
                 let was_decided = count.result().is_some();
                 count.add(server, reply);
-                results.extend(
-                    count
-                        .result()
-                        .filter(|_| !was_decided)
-                        .map(|result| (index, Ok(result))),
-                );
+                if !was_decided && let Some(result) = count.result() {
+                    results.push((index, Ok(result)));
+                }
                 if count.result() == Some(Renewed::Extended) && !count.missing_on.is_empty() {
                     self.restore_lost(claim, ttl, &count.missing_on);
                     count.missing_on.clear();
@@ -79,8 +78,11 @@ impl QuorumServers {
         // The claim needs no new fencing token. Proposing 0 takes the lock without using one up.
         let request = Arc::new(vote_script(claim, ttl, 0));
         for &server in members {
-            if let (Some(pending_claim), Ok(background)) = (self.pending_claim(claim), self.background()) {
-                let (member, request) = (self.members[server].clone(), Arc::clone(&request));
+            if let Some(pending_claim) = self.pending_claim(claim)
+                && let Ok(background) = self.background()
+            {
+                let member = self.members[server].clone();
+                let request = Arc::clone(&request);
                 let timeout = ttl.min(REPLY_TIMEOUT);
                 // Ignore the result: the next renewal shows whether the lock was restored.
                 background.spawn(request_vote(pending_claim, server, member, request, timeout));

@@ -160,7 +160,8 @@ struct ServerMemory {
 
 async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> BackendResult<ServerMemory> {
     let connection = endpoint.open().await?;
-    Ok(read_memory(&connection, names).await?.1)
+    let (_, memory) = read_memory(&connection, names).await?;
+    Ok(memory)
 }
 
 async fn read_memory(connection: &Multiplexer, names: KeyNames<'_>) -> BackendResult<(ServerRun, ServerMemory)> {
@@ -328,7 +329,8 @@ mod tests {
             (5, 3, 0),
             (5, 0, 4),
         ] {
-            let (guard, others) = (guard(servers), memories(remember, forgot));
+            let guard = guard(servers);
+            let others = memories(remember, forgot);
             let case = format!("{servers} servers, {remember} remember, {forgot} forgot");
             assert_eq!(
                 guard.required_uptime(None, &others),
@@ -359,7 +361,8 @@ mod tests {
             (5, 0, 3),
             (5, 0, 0),
         ] {
-            let (guard, others) = (guard(servers), memories(remember, forgot));
+            let guard = guard(servers);
+            let others = memories(remember, forgot);
             let case = format!("{servers} servers, {remember} remember, {forgot} forgot");
             assert_eq!(guard.required_uptime(None, &others), with_drift(DEFAULT), "{case}");
             assert_eq!(

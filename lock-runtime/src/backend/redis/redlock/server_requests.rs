@@ -83,7 +83,8 @@ pub(super) fn raise_fence_script(claim: &Claim, fence: Fence) -> ScriptCall {
 }
 
 pub(super) fn release_vote_script(claim: &Claim, leave: AfterRelease, wake: Wake) -> ScriptCall {
-    let (names, value) = (KeyNames::new(claim.key().namespace()), claim.value.text());
+    let names = KeyNames::new(claim.key().namespace());
+    let value = claim.value.text();
     release_script(names, claim.name(), value.as_bytes(), leave, wake)
 }
 
@@ -108,7 +109,7 @@ impl RedisBackend {
                  lock or given up",
             )
         };
-        let may_send = || may_send(&connection).then_some(()).ok_or_else(released);
+        let may_send = || if may_send(&connection) { Ok(()) } else { Err(released()) };
         may_send()?;
         let reply = match connection.run_command(call.by_hash(), &deadline).await {
             Err(CommandError::NoScript) => {

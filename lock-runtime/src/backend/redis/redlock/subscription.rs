@@ -31,7 +31,8 @@ impl Subscription for QuorumSubscription {
     }
 
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        let (quorum, background) = (self.quorum, &self.background);
+        let quorum = self.quorum;
+        let background = &self.background;
         let mut notified: FuturesUnordered<_> = self.subscriptions.iter_mut().map(Subscription::notified).collect();
         Box::pin(async move {
             notified.next().await;
