@@ -97,7 +97,8 @@ impl HealthChecked {
 
     /// Checks that the server can store locks safely. Sends all requests concurrently.
     async fn check(&self, endpoint: &Endpoint, connection: &Multiplexer) -> BackendResult<()> {
-        let (names, server) = (KeyNames::new(&self.namespace), endpoint.address());
+        let names = KeyNames::new(&self.namespace);
+        let server = endpoint.address();
         // Builds key names in the first and the last hash slot, for the test requests below. They
         // detect a cluster behind a `redis://` URL: a cluster node redirects at least one of the
         // two keys, unless it serves both slots.
@@ -127,7 +128,9 @@ impl HealthChecked {
                 Err(error) => return Err(error.into()),
             }
         }
-        if let Some((reply, is_sharded)) = both.zip(self.is_sharded.as_ref()) {
+        if let Some(reply) = both
+            && let Some(is_sharded) = &self.is_sharded
+        {
             match reply {
                 Ok(_) => probed.unwrap_or(Ok(()))?,
                 Err(CommandError::SeveralSlots(_)) => is_sharded.store(true, Ordering::Relaxed),
@@ -204,7 +207,7 @@ async fn check_scripts_reach_all_keys(
         commands.cmd("DEL").arg(probe);
     }
     let replies = connection.pipeline(&commands).await;
-    let replies = replies.map_err(|error| parse_error(error).0)?;
+    let replies = replies.map_err(parse_error)?;
     // The script should have deleted all test keys. So if a later DEL returns 1, the script did not
     // reach that key's server. Ignore the script's own count of deleted keys, because an eviction
     // or a rejected SET would also make it too low.
@@ -238,9 +241,9 @@ fn closes_connections(server: &str, failure: BackendError) -> BackendError {
 
 async fn send(connection: &Multiplexer, command: Cmd) -> Result<Value, CommandError> {
     match connection.command(&command).await {
-        Ok(Value::ServerError(error)) => Err(parse_error(error.into()).0),
+        Ok(Value::ServerError(error)) => Err(parse_error(error.into())),
         Ok(reply) => Ok(reply),
-        Err(error) => Err(parse_error(error).0),
+        Err(error) => Err(parse_error(error)),
     }
 }
 
@@ -324,7 +327,8 @@ async fn clock_difference(connection: &Multiplexer) -> BackendResult<Duration> {
 fn parse_time(reply: &Value) -> Option<SystemTime> {
     let Value::Array(parts) = reply else { return None };
     let mut numbers = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
-    let (seconds, micros) = (numbers.next()??, numbers.next()??);
+    let seconds = numbers.next()??;
+    let micros = numbers.next()??;
     // Envoy counts `micros` from 1970 instead of from the last full second, hence the modulo.
     UNIX_EPOCH
         .checked_add(Duration::from_secs(seconds))?

@@ -41,15 +41,21 @@ pub(crate) enum Operation<'a> {
 }
 
 /// The replies to one operation. Up to three are stored inline, to avoid an allocation.
-pub(crate) struct Replies([Option<Value>; 3], Vec<Value>);
+pub(crate) struct Replies {
+    inline: [Option<Value>; 3],
+    rest: Vec<Value>,
+}
 
 impl Replies {
     fn one(reply: Option<Value>) -> Self {
-        Self([reply, None, None], Vec::new())
+        Self {
+            inline: [reply, None, None],
+            rest: Vec::new(),
+        }
     }
 
     pub(crate) fn into_values(self) -> impl Iterator<Item = Value> {
-        self.0.into_iter().flatten().chain(self.1)
+        self.inline.into_iter().flatten().chain(self.rest)
     }
 }
 
@@ -107,9 +113,13 @@ impl Batch {
                     .command(&["SET", key, value, "NX", "GET", "PX", itoa::Buffer::new().format(ttl_ms)]);
                 self.commands.command(&["PTTL", key]);
                 self.set_keys.push(hash(key));
-                let known = self.streams.iter().position(|other| other == stream);
-                let index = known.unwrap_or(self.streams.len());
-                self.streams.extend(known.is_none().then(|| Arc::clone(stream)));
+                let index = match self.streams.iter().position(|other| other == stream) {
+                    Some(index) => index,
+                    None => {
+                        self.streams.push(Arc::clone(stream));
+                        self.streams.len() - 1
+                    }
+                };
                 Place::SetNx {
                     set: first,
                     stream: index,
@@ -129,9 +139,9 @@ impl Batch {
             }
             Operation::Commands(commands) => {
                 let count = commands.len();
-                commands
-                    .iter()
-                    .for_each(|command| command.write_packed_command(&mut self.commands.bytes));
+                for command in commands {
+                    command.write_packed_command(&mut self.commands.bytes);
+                }
                 self.commands.count += count;
                 Place::Commands { first, count }
             }
@@ -197,22 +207,29 @@ impl PendingReplies {
     /// `replies` has one reply for each command.
     pub(super) fn deliver(self, replies: &mut [Value], latency: Duration) {
         let (merged, replies) = replies.split_at_mut(usize::from(self.has_merged_call));
-        replies.iter_mut().skip(self.first_id).for_each(reply::id_to_number);
+        for id in replies.iter_mut().skip(self.first_id) {
+            reply::id_to_number(id);
+        }
         for (place, sender) in self.senders {
             let mut take = |index: usize| replies.get_mut(index).map(std::mem::take);
             let own = match place {
                 Place::SetNx { set, stream } => {
-                    let (set, pttl) = (take(set), take(set + 1));
-                    Replies([set, replies.get(self.first_id + stream).cloned(), pttl], Vec::new())
+                    let set_reply = take(set);
+                    let pttl = take(set + 1);
+                    let fence = replies.get(self.first_id + stream).cloned();
+                    Replies {
+                        inline: [set_reply, fence, pttl],
+                        rest: Vec::new(),
+                    }
                 }
                 Place::Merged { part } => Replies::one(match merged.first() {
                     Some(Value::Array(each)) => each.get(part).cloned(),
                     for_all => for_all.cloned(),
                 }),
-                Place::Commands { first, count } => Replies(
-                    [take(first), None, None],
-                    (first + 1..first + count).filter_map(take).collect(),
-                ),
+                Place::Commands { first, count } => Replies {
+                    inline: [take(first), None, None],
+                    rest: (first + 1..first + count).filter_map(take).collect(),
+                },
             };
             // An error means that the caller has given up.
             drop(sender.send((own, latency)));

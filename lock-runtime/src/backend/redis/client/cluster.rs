@@ -5,6 +5,7 @@
 //! hangs. Here each node is connected like a single server, and each operation has a deadline.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::sync::Mutex;
 const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);
 /// An operation that did not take effect is retried after a random delay in this range, in
 /// milliseconds.
-const RETRY_DELAY_MS: (u64, u64) = (5, 40);
+const RETRY_DELAY_MS: Range<u64> = 5..40;
 
 pub(crate) struct Cluster(Arc<ClusterShared>);
 
@@ -76,7 +77,10 @@ impl Cluster {
     /// Returns a connection to the node that owns `slot`, according to the cached slot map.
     pub(crate) async fn connection(&self, slot: u16, deadline: &Deadline) -> Result<Connection, CommandError> {
         match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
-            Ok(found) => found?.0.connection(deadline).await,
+            Ok(found) => {
+                let (node, _) = found?;
+                node.connection(deadline).await
+            }
             Err(_) => Err(no_node().into()),
         }
     }
@@ -145,7 +149,8 @@ impl Cluster {
     }
 
     fn refresh_in_background(&self, version: u64, deadline: &Deadline) {
-        let (shared, runtime) = (Arc::clone(&self.0), Arc::clone(deadline.runtime()));
+        let shared = Arc::clone(&self.0);
+        let runtime = Arc::clone(deadline.runtime());
         let refresh = async move { shared.refresh(version, &Deadline::after(&runtime, REPLY_TIMEOUT)).await };
         deadline.runtime().spawn(refresh);
     }
@@ -296,10 +301,11 @@ impl ClusterShared {
 
     /// Reads the slot map from the first node that replies.
     async fn read_slots(&self, deadline: &Deadline) -> BackendResult<()> {
-        let (this, owned) = (self.this.upgrade().ok_or_else(no_node)?, deadline.clone());
+        let this = self.this.upgrade().ok_or_else(no_node)?;
+        let own_deadline = deadline.clone();
         let read = deadline
             .runtime()
-            .run(async move { this.read_slots_once(&owned).await });
+            .run(async move { this.read_slots_once(&own_deadline).await });
         read.await.unwrap_or_else(|| Err(no_node()))
     }
 
@@ -313,19 +319,22 @@ impl ClusterShared {
         // Ask the nodes in random order. Otherwise a node that is cut off from the cluster could
         // answer every time, with an outdated map.
         fastrand::shuffle(&mut endpoints);
-        let (mut endpoints, mut reads, mut last) = (endpoints.iter(), FuturesUnordered::new(), no_node());
+        let mut endpoints = endpoints.iter();
+        let mut reads = FuturesUnordered::new();
+        let mut last_failure = no_node();
         loop {
-            let next = endpoints.next();
-            reads.extend(next.map(|endpoint| self.read_masters(endpoint.address(), deadline)));
+            if let Some(endpoint) = endpoints.next() {
+                reads.push(self.read_masters(endpoint.address(), deadline));
+            }
             match deadline.within(NEXT_NODE_DELAY).limit(reads.next()).await {
                 Ok(Some(Ok(masters))) => {
                     self.update(masters);
                     return Ok(());
                 }
                 Ok(Some(Err(failure))) if failure.kind == BackendErrorKind::Permanent => return Err(failure),
-                Ok(Some(Err(failure))) => last = failure,
+                Ok(Some(Err(failure))) => last_failure = failure,
                 Err(_) if !deadline.left().is_zero() => {}
-                Ok(None) | Err(_) => return Err(last),
+                Ok(None) | Err(_) => return Err(last_failure),
             }
         }
     }
@@ -409,7 +418,8 @@ fn parse_masters(reply: &Value, ask_address: &str) -> Option<Vec<Option<Arc<str>
         // the command.
         let host = host.as_deref().unwrap_or(asked_host);
         let address: Arc<str> = Arc::from(format!("{host}:{port}"));
-        let (first, last) = (usize::try_from(*first).ok()?, usize::try_from(*last).ok()?);
+        let first = usize::try_from(*first).ok()?;
+        let last = usize::try_from(*last).ok()?;
         for slot in masters.iter_mut().take(last + 1).skip(first) {
             *slot = Some(Arc::clone(&address));
         }
@@ -436,11 +446,11 @@ fn announced_ip(more: &[Value]) -> Option<&Value> {
 }
 
 fn can_wait(deadline: &Deadline) -> bool {
-    deadline.left() > Duration::from_millis(RETRY_DELAY_MS.1 * 2)
+    deadline.left() > Duration::from_millis(RETRY_DELAY_MS.end * 2)
 }
 
 async fn retry_delay(deadline: &Deadline) {
-    let delay = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1));
+    let delay = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
     deadline.sleep(delay).await;
 }
 

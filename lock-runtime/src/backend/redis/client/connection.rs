@@ -51,15 +51,22 @@ pub(crate) struct ConnectionState {
     acquires: Semaphore,
     /// How many WAIT commands have been sent.
     waits: AtomicU64,
-    /// The sequence number and the reply of the last completed WAIT. Locked while a WAIT is in
-    /// flight.
-    last_wait: tokio::sync::Mutex<(u64, usize)>,
+    /// The last completed WAIT. Locked while a WAIT is in flight.
+    last_wait: tokio::sync::Mutex<CompletedWait>,
     latency: Latency,
     /// True if no reply has arrived for a while. The connection gets no new requests until a reply
     /// arrives.
     is_stalled: AtomicBool,
     /// Cancelled when this connection is declared dead, which aborts its requests.
     pub(crate) dead: CancellationToken,
+}
+
+#[derive(Default)]
+struct CompletedWait {
+    /// The value of `waits` once this WAIT was counted.
+    number: u64,
+    /// How many replicas have confirmed the writes before it.
+    replicas: usize,
 }
 
 impl Connection {
@@ -127,15 +134,16 @@ impl Connection {
         let earlier_waits = self.state.waits.load(Ordering::Relaxed);
         let last = deadline.limit(self.state.last_wait.lock()).await;
         let mut last = last.map_err(|_| no_reply("waiting for the replicas of", Applied::Unknown))?;
-        if last.0 <= earlier_waits {
+        if last.number <= earlier_waits {
             let number = self.state.waits.fetch_add(1, Ordering::Relaxed) + 1;
             let wait = command(("WAIT", wanted, crate::duration::millis(WAIT_TIMEOUT)));
-            *last = match self.run_command(&wait, deadline).await? {
-                Value::Int(count) => (number, usize::try_from(count).unwrap_or(0)),
+            let replicas = match self.run_command(&wait, deadline).await? {
+                Value::Int(count) => usize::try_from(count).unwrap_or(0),
                 other => return Err(reply::unexpected(&other)),
             };
+            *last = CompletedWait { number, replicas };
         }
-        Ok(last.1)
+        Ok(last.replicas)
     }
 
     /// Returns true if the server supports `SET … NX GET`, which can acquire a free lock without a
@@ -199,9 +207,11 @@ impl Connection {
         deadline: &Deadline,
     ) -> Result<Replies, CommandError> {
         let mut reply = pin!(self.state.multiplexer.send(operation, written));
-        let (state, runtime) = (&*self.state, deadline.runtime());
+        let state = &*self.state;
+        let runtime = deadline.runtime();
         let _in_flight = InFlight::new(&state.in_flight);
-        let (sent, progress) = (runtime.clock.now(), self.progress());
+        let sent = runtime.clock.now();
+        let progress = self.progress();
         let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
         // Use `if let` instead of `match`, which would keep the timeout's result alive across the
         // second await and so enlarge this future.
@@ -248,10 +258,13 @@ impl Connection {
     }
 
     fn command_error(&self, error: RedisError) -> CommandError {
-        let (error, is_broken) = parse_error(error);
+        let is_broken = needs_reconnect(&error);
+        let error = parse_error(error);
         if is_broken && let Some(connections) = self.state.connections.upgrade() {
-            let same_server = matches!(error, CommandError::Unavailable(_));
-            connections.discard(self, same_server);
+            match error {
+                CommandError::Unavailable(_) => connections.discard_unless_young(self),
+                _ => connections.discard(self),
+            }
         }
         error
     }
@@ -272,25 +285,31 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// Classifies an error. The bool is true if the connection should be replaced.
-pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
+pub(crate) fn parse_error(error: RedisError) -> CommandError {
     let code = code(&error).map(str::to_owned);
     let (address, _) = error.redirect_node().unwrap_or_default();
     match code.as_deref() {
-        Some("NOSCRIPT") => (CommandError::NoScript, false),
-        Some("MOVED") if !address.is_empty() => (CommandError::Moved(address.to_owned()), false),
-        Some("ASK") if !address.is_empty() => (CommandError::Ask(address.to_owned()), false),
-        Some("TRYAGAIN" | "CROSSSLOT") => (CommandError::SeveralSlots(classify(error)), false),
-        Some("CLUSTERDOWN") => (CommandError::Unavailable(classify(error)), false),
-        // Reconnect, because a failover may have demoted this server, and the same address may now
-        // lead to the new master.
-        Some("READONLY" | "MASTERDOWN" | "NOREPLICAS") => (CommandError::Unavailable(classify(error)), true),
-        // The server, or a proxy in front of it, has logged this connection out. Reconnect, because
-        // the client logs in only when it connects.
-        Some("NOAUTH") => (CommandError::Other(classify(error)), true),
-        Some(_) => (CommandError::Other(classify(error)), false),
+        Some("NOSCRIPT") => CommandError::NoScript,
+        Some("MOVED") if !address.is_empty() => CommandError::Moved(address.to_owned()),
+        Some("ASK") if !address.is_empty() => CommandError::Ask(address.to_owned()),
+        Some("TRYAGAIN" | "CROSSSLOT") => CommandError::SeveralSlots(classify(error)),
+        Some("CLUSTERDOWN" | "READONLY" | "MASTERDOWN" | "NOREPLICAS") => CommandError::Unavailable(classify(error)),
+        Some(_) | None => CommandError::Other(classify(error)),
+    }
+}
+
+/// Returns true if the connection that got `error` should be replaced.
+fn needs_reconnect(error: &RedisError) -> bool {
+    match code(error) {
+        // A failover may have demoted this server, and the same address may now lead to the new
+        // master.
+        Some("READONLY" | "MASTERDOWN" | "NOREPLICAS") => true,
+        // The server, or a proxy in front of it, has logged this connection out, and the client
+        // logs in only when it connects.
+        Some("NOAUTH") => true,
+        Some(_) => false,
         // Not an error reply: the connection broke.
-        None => (CommandError::Other(classify(error)), true),
+        None => true,
     }
 }
 

@@ -107,7 +107,8 @@ impl ConnectionsShared {
     /// failover.
     fn current_connection(&self) -> Option<Connection> {
         let connection = self.current.lock().clone()?;
-        (connection.state.failover_epoch == self.epoch() && !connection.is_stalled()).then_some(connection)
+        let is_usable = connection.state.failover_epoch == self.epoch() && !connection.is_stalled();
+        is_usable.then_some(connection)
     }
 
     fn epoch(&self) -> u64 {
@@ -191,7 +192,7 @@ impl ConnectionsShared {
                 }
             }
             stalled.state.dead.cancel();
-            self.discard(&stalled, true);
+            self.discard_unless_young(&stalled);
         })
     }
 
@@ -258,22 +259,24 @@ impl ConnectionsShared {
         ))
     }
 
+    /// Returns the time. Once the runtime has ended, that is later than all earlier readings.
     pub(crate) fn now(&self) -> BootInstant {
         self.background
             .get()
             .map_or(BootInstant::NEVER, |background| background.clock.now())
     }
 
+    /// Like [`discard`](Self::discard), but limits how often the pool reconnects. Use it if a
+    /// reconnect would probably reach the same server.
+    pub(crate) fn discard_unless_young(&self, connection: &Connection) {
+        if self.now().since(connection.state.opened_at) >= MIN_CONNECTION_AGE {
+            self.discard(connection);
+        }
+    }
+
     /// Removes a broken or stalled connection, so that a new one is opened.
-    ///
-    /// Set `same_server` if a reconnect would probably reach the same server. The pool then limits
-    /// how often it reconnects.
-    pub(crate) fn discard(&self, connection: &Connection, same_server: bool) {
-        let may_replace = !same_server || self.now().since(connection.state.opened_at) >= MIN_CONNECTION_AGE;
-        let discarded = self
-            .current
-            .lock()
-            .take_if(|current| may_replace && current.is(connection));
+    pub(crate) fn discard(&self, connection: &Connection) {
+        let discarded = self.current.lock().take_if(|current| current.is(connection));
         // Drop the connection outside the mutex, because dropping it wakes its task.
         drop(discarded);
     }

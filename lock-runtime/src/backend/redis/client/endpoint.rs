@@ -96,7 +96,9 @@ impl Endpoint {
     /// Waits for the lookup of the host, which has a timeout of its own. Connecting reports its
     /// error.
     pub(super) async fn until_resolved(&self) {
-        if let (Address::Tcp { host, .. }, None) = (&self.address, &self.network) {
+        if self.network.is_none()
+            && let Address::Tcp { host, .. } = &self.address
+        {
             drop(self.resolver.resolve(host).await);
         }
     }
@@ -236,7 +238,9 @@ impl Endpoint {
         let mut failure = classify(without_login(error));
         failure.applied = Applied::No;
         failure.reason = format!("cannot connect to {}: {}", self.address, failure.reason);
-        if let Some(credentials) = self.credentials.as_ref().filter(|_| is_login_refused(&failure)) {
+        if let Some(credentials) = &self.credentials
+            && is_login_refused(&failure)
+        {
             credentials.refused();
             // Retryable, because the `credentials` callback may return a valid login next time.
             failure.kind = BackendErrorKind::Transient;

@@ -56,7 +56,8 @@ pub(crate) fn without_name(error: &RedisError) -> String {
 /// Reads the command from a reply such as "no permissions to run the 'wait' command".
 fn denied_command(error: &RedisError) -> Option<String> {
     let (_, rest) = error.detail()?.split_once("to run the '")?;
-    Some(rest.split_once('\'')?.0.to_uppercase())
+    let (command, _) = rest.split_once('\'')?;
+    Some(command.to_uppercase())
 }
 
 /// Returns advice if TLS caused `error`. Even an open connection can fail with a TLS error: the
@@ -72,9 +73,13 @@ pub(crate) fn redis_error(failure: &BackendError) -> Option<&RedisError> {
 }
 
 pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
+    let Some(error) = redis_error(failure) else {
+        return false;
+    };
     // `ErrorKind::AuthenticationFailed` is not enough: the `redis` crate uses it for every error
     // reply to AUTH, even that of a server at `maxclients`.
-    redis_error(failure).is_some_and(|error| error.code() == Some("NOAUTH") || classify_parts(error).2 == LOGIN_REFUSED)
+    let (_, _, advice) = classify_parts(error);
+    error.code() == Some("NOAUTH") || advice == LOGIN_REFUSED
 }
 
 /// Removes the user and password from the error of a login. A server that does not know AUTH or

@@ -35,7 +35,9 @@ const QUIET_OPERATIONS: usize = 4;
 #[derive(Clone)]
 pub(crate) struct Multiplexer(Arc<Owner>);
 
-struct Owner(Arc<Shared>);
+struct Owner {
+    shared: Arc<Shared>,
+}
 
 struct Shared {
     /// Lock this before `queue`.
@@ -72,10 +74,15 @@ struct Queue {
     batch: Batch,
     /// The finished batches that the socket does not have yet.
     output: Output,
-    /// The finished batches without a reply, with their times.
-    pending: VecDeque<(PendingReplies, BootInstant)>,
+    /// The finished batches without a reply.
+    pending: VecDeque<PendingBatch>,
     /// The number of operations in `batch` and `pending`.
     operations: usize,
+}
+
+struct PendingBatch {
+    replies: PendingReplies,
+    sent: BootInstant,
 }
 
 impl Multiplexer {
@@ -96,11 +103,11 @@ impl Multiplexer {
         // This only logs in. The stream stays in `shared`.
         drop(MultiplexedConnection::new_with_config(login, stream, AsyncConnectionConfig::new()).await?);
         tokio::spawn(boxed(Driver(Arc::clone(&shared)).run()));
-        Ok(Self(Arc::new(Owner(shared))))
+        Ok(Self(Arc::new(Owner { shared })))
     }
 
     pub(crate) fn answered(&self) -> u64 {
-        self.0.0.answered.load(Ordering::Relaxed)
+        self.0.shared.answered.load(Ordering::Relaxed)
     }
 
     /// Sends the operation, even if the future is never polled. Notifies `written` when it has been
@@ -110,32 +117,28 @@ impl Multiplexer {
         operation: Operation<'_>,
         written: Option<Arc<Notify>>,
     ) -> impl Future<Output = RedisResult<(Replies, Duration)>> + use<'_> {
-        let (shared, (sender, replies)) = (&*self.0.0, oneshot::channel());
-        let is_quiet = shared.queue.lock().as_mut().is_ok_and(|queue| {
-            if !queue.batch.admits(operation) {
-                shared.finish_batch(queue);
+        let shared = &*self.0.shared;
+        let (sender, replies) = oneshot::channel();
+        let is_quiet = match &mut *shared.queue.lock() {
+            Ok(queue) => {
+                if !queue.batch.admits(operation) {
+                    shared.finish_batch(queue);
+                }
+                queue.batch.push(operation, sender);
+                queue.output.written.extend(written);
+                queue.operations += 1;
+                queue.operations <= QUIET_OPERATIONS
             }
-            queue.batch.push(operation, sender);
-            queue.output.written.extend(written);
-            queue.operations += 1;
-            queue.operations <= QUIET_OPERATIONS
-        });
+            // `sender` is dropped, so the caller gets the connection's error.
+            Err(_) => false,
+        };
         let saves_switch = is_quiet && thread::current().id() != shared.driver_thread;
         // A write that is blocked replaces the driver's waker, so the driver must poll again.
         let mut without_waker = Context::from_waker(Waker::noop());
         if !saves_switch || !matches!(shared.poll_write(&mut without_waker), Poll::Ready(Ok(()))) {
             shared.wake_driver();
         }
-        let error = || {
-            shared
-                .queue
-                .lock()
-                .as_ref()
-                .err()
-                .cloned()
-                .unwrap_or_else(|| closed().into())
-        };
-        replies.map_err(move |_| error())
+        replies.map_err(move |_| shared.error())
     }
 
     pub(crate) async fn command(&self, command: &Cmd) -> RedisResult<Value> {
@@ -151,18 +154,20 @@ impl Multiplexer {
 
     /// A check of the server needs its reply even if a proxy disconnects at the next command.
     async fn send_unbatched(&self, commands: &[Cmd]) -> RedisResult<Vec<Value>> {
-        let (shared, replies) = (&self.0.0, self.send(Operation::Commands(commands), None));
+        let shared = &self.0.shared;
+        let replies = self.send(Operation::Commands(commands), None);
         if let Ok(queue) = &mut *shared.queue.lock() {
             shared.finish_batch(queue);
         }
-        Ok(replies.await?.0.into_values().collect())
+        let (replies, _) = replies.await?;
+        Ok(replies.into_values().collect())
     }
 }
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        self.0.is_closing.store(true, Ordering::Release);
-        self.0.wake_driver();
+        self.shared.is_closing.store(true, Ordering::Release);
+        self.shared.wake_driver();
     }
 }
 
@@ -172,14 +177,25 @@ impl Shared {
         self.driver.wake();
     }
 
+    /// Returns why the connection is broken.
+    fn error(&self) -> RedisError {
+        match &*self.queue.lock() {
+            Err(error) => error.clone(),
+            Ok(_) => closed().into(),
+        }
+    }
+
     fn finish_batch(&self, queue: &mut Queue) {
-        let pending = queue.batch.finish(&mut queue.output.bytes);
-        queue.pending.extend(pending.map(|pending| (pending, self.clock.now())));
+        if let Some(replies) = queue.batch.finish(&mut queue.output.bytes) {
+            let sent = self.clock.now();
+            queue.pending.push_back(PendingBatch { replies, sent });
+        }
     }
 
     /// Writes all requests so far.
     fn poll_write(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (mut socket, mut written) = (self.socket.lock(), Vec::new());
+        let mut socket = self.socket.lock();
+        let mut written = Vec::new();
         let mut write = || {
             ready!(socket.poll_drain(context, &mut written))?;
             if let Ok(queue) = &mut *self.queue.lock() {
@@ -190,7 +206,9 @@ impl Shared {
         };
         let result = write();
         drop(socket);
-        written.iter().for_each(|written| written.notify_one());
+        for waiter in &written {
+            waiter.notify_one();
+        }
         result
     }
 
@@ -198,16 +216,23 @@ impl Shared {
     fn close(&self, error: RedisError) {
         let socket = std::mem::take(&mut *self.socket.lock());
         let mut queue = self.queue.lock();
-        let unanswered = queue.is_ok().then(|| std::mem::replace(&mut *queue, Err(error)));
+        let unanswered = match *queue {
+            Ok(_) => Some(std::mem::replace(&mut *queue, Err(error))),
+            // The first error stays.
+            Err(_) => None,
+        };
         // Wake the callers only after unlocking, because a waker can run arbitrary code.
-        drop((queue, socket, unanswered));
+        drop(queue);
+        drop(socket);
+        drop(unanswered);
     }
 }
 
 impl Socket {
     /// Writes the rest of `output`, and then moves those who wait for that to `written`.
     fn poll_drain(&mut self, context: &mut Context<'_>, written: &mut Vec<Arc<Notify>>) -> Poll<io::Result<()>> {
-        let (mut stream, bytes) = (unless_closed(&mut self.stream)?, &mut self.output.bytes);
+        let mut stream = unless_closed(&mut self.stream)?;
+        let bytes = &mut self.output.bytes;
         while self.position < bytes.len() {
             match ready!(stream.as_mut().poll_write(context, &bytes[self.position..]))? {
                 0 => return Poll::Ready(Err(closed())),
@@ -228,7 +253,8 @@ struct Driver(Arc<Shared>);
 
 impl Driver {
     async fn run(self) {
-        let (mut read, mut write) = (pin!(self.read()), pin!(self.write()));
+        let mut read = pin!(self.read());
+        let mut write = pin!(self.write());
         let ended = poll_fn(|context| {
             self.0.driver.register(context.waker());
             // Read also while a write is blocked, because the server may be blocked on its reply.
@@ -241,10 +267,14 @@ impl Driver {
     }
 
     async fn write(&self) -> io::Result<()> {
-        let (shared, mut is_closing) = (&self.0, false);
+        let shared = &self.0;
+        let mut is_closing = false;
         while !is_closing {
-            let take_work = || shared.has_work.swap(false, Ordering::AcqRel).then_some(());
-            poll_fn(|_| take_work().map_or(Poll::Pending, Poll::Ready)).await;
+            poll_fn(|_| {
+                let has_work = shared.has_work.swap(false, Ordering::AcqRel);
+                if has_work { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
             // Let the other tasks of this thread add their requests to the batch.
             tokio::task::yield_now().await;
             is_closing = shared.is_closing.load(Ordering::Acquire);
@@ -254,11 +284,14 @@ impl Driver {
     }
 
     async fn read(&self) -> RedisResult<Infallible> {
+        let shared = &self.0;
         // The parser reads only as much as its own buffer has room for, which starts small.
-        let (shared, mut stream) = (&self.0, BufReader::new(SharedStream(Arc::clone(&self.0))));
+        let mut stream = BufReader::new(SharedStream(Arc::clone(shared)));
         // The `redis` crate does not export the type of the decoder.
         #[expect(clippy::default_trait_access)]
-        let (mut decoder, mut replies, mut batch) = (Default::default(), Vec::new(), None);
+        let mut decoder = Default::default();
+        let mut replies = Vec::new();
+        let mut batch = None;
         loop {
             match redis::parse_redis_value_async(&mut decoder, &mut stream).await? {
                 Value::Push { .. } => continue,
@@ -269,25 +302,26 @@ impl Driver {
                 let unexpected = || io::Error::new(io::ErrorKind::BrokenPipe, "a reply has no request");
                 batch = Some(self.oldest_batch().ok_or_else(unexpected)?);
             }
-            if let Some((pending, sent)) = batch.take_if(|(pending, _)| pending.count == replies.len()) {
-                if pending.has_merged_call
+            if let Some(answered) = batch.take_if(|batch| batch.replies.count == replies.len()) {
+                if answered.replies.has_merged_call
                     && matches!(replies.first(), Some(Value::ServerError(it)) if it.code() == "NOSCRIPT")
                     && let Ok(queue) = &mut *shared.queue.lock()
                 {
                     queue.batch.is_script_sent = false;
                 }
                 shared.answered.fetch_add(1, Ordering::Relaxed);
-                pending.deliver(&mut replies, shared.clock.now().since(sent));
+                let latency = shared.clock.now().since(answered.sent);
+                answered.replies.deliver(&mut replies, latency);
                 replies.clear();
             }
         }
     }
 
-    fn oldest_batch(&self) -> Option<(PendingReplies, BootInstant)> {
+    fn oldest_batch(&self) -> Option<PendingBatch> {
         let mut queue = self.0.queue.lock();
         let queue = queue.as_mut().ok()?;
         let oldest = queue.pending.pop_front()?;
-        queue.operations -= oldest.0.operations();
+        queue.operations -= oldest.replies.operations();
         Some(oldest)
     }
 }
@@ -339,13 +373,15 @@ mod tests {
 
     /// Returns a connection whose socket has room for 64 bytes, and the server's end.
     async fn connection() -> (Multiplexer, DuplexStream) {
-        let ((client, server), login) = (duplex(64), RedisConnectionInfo::default().set_skip_set_lib_name());
+        let (client, server) = duplex(64);
+        let login = RedisConnectionInfo::default().set_skip_set_lib_name();
         (Multiplexer::open(Box::new(client), &login).await.unwrap(), server)
     }
 
     #[tokio::test(start_paused = true)]
     async fn driver_finishes_blocked_write_of_unpolled_caller() {
-        let ((connection, mut server), written) = (connection().await, Arc::new(Notify::new()));
+        let (connection, mut server) = connection().await;
+        let written = Arc::new(Notify::new());
         let commands = [cmd(&"A".repeat(1_000)), cmd("B")];
         let send = || connection.send(Operation::Commands(&commands[..1]), Some(Arc::clone(&written)));
         let _unpolled = thread::scope(|scope| scope.spawn(send).join().unwrap());
@@ -358,7 +394,8 @@ mod tests {
         server.read_exact(&mut received).await.unwrap();
         assert_eq!(received, expected);
         server.write_all(b":1\r\n>1\r\n+pushed\r\n:2\r\n").await.unwrap();
-        assert_eq!(Vec::from_iter(second.await.unwrap().0.into_values()), [Value::Int(2)]);
+        let (replies, _) = second.await.unwrap();
+        assert_eq!(Vec::from_iter(replies.into_values()), [Value::Int(2)]);
         assert_eq!(written.notified().now_or_never(), Some(()));
     }
 

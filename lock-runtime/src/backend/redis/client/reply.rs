@@ -12,7 +12,8 @@ use crate::backend::{Applied, BackendError, BackendErrorKind};
 pub(crate) fn id_to_number(reply: &mut Value) {
     if let Value::BulkString(id) = reply
         && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))
-        && let (Ok(ms), Ok(number)) = (ms.parse::<i64>(), number.parse::<i64>())
+        && let Ok(ms) = ms.parse::<i64>()
+        && let Ok(number) = number.parse::<i64>()
     {
         *reply = match number {
             0..1_000 => Value::Int(ms.saturating_mul(1_000).saturating_add(number)),

@@ -62,7 +62,8 @@ impl SentinelLocator {
         settings: &BackendSettings,
         data_loss_epoch: Arc<watch::Sender<u64>>,
     ) -> Result<Self, LockError> {
-        let (mut sentinels, mut master) = (Vec::new(), None);
+        let mut sentinels = Vec::new();
+        let mut master = None;
         for url in urls {
             let (sentinel, its_master) = url::sentinel(url, settings)?;
             sentinels.push(sentinel);
@@ -233,7 +234,9 @@ async fn query_endpoint(sentinel: &Endpoint, service: &str) -> BackendResult<Opt
         Value::Nil => Ok(None),
         Value::Array(parts) => {
             let mut parts = parts.iter().filter_map(text);
-            Ok(parts.next().zip(parts.next().and_then(|port| port.parse().ok())))
+            let host = parts.next();
+            let port = parts.next().and_then(|port| port.parse().ok());
+            Ok(host.zip(port))
         }
         other => Err(unexpected(&other)),
     }

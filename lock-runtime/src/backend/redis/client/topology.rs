@@ -70,7 +70,8 @@ impl Topology {
             return Ok(connection.run_command(command, deadline).await?);
         }
         let mut words = words(command);
-        let (name, own_key) = (words.next(), words.next());
+        let name = words.next();
+        let own_key = words.next();
         let script = COMMAND.keys(1).arg((own_key, name)).args(words);
         Box::pin(self.run(key, &script, deadline)).await
     }

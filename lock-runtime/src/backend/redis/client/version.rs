@@ -13,8 +13,8 @@ pub(super) async fn has_set_nx_get(connection: &Multiplexer) -> bool {
         Ok(Value::Map(fields)) => fields.into_iter().flat_map(|(name, value)| [name, value]).collect(),
         _ => return false,
     };
-    let [server, version] = ["server", "version"].map(|name| field(&fields, name).and_then(text).unwrap_or_default());
-    is_7_or_newer(&server, &version)
+    let text_of = |name| field(&fields, name).and_then(text).unwrap_or_default();
+    is_7_or_newer(&text_of("server"), &text_of("version"))
 }
 
 fn is_7_or_newer(server: &str, version: &str) -> bool {
