@@ -45,10 +45,10 @@ impl RedisBackend {
         {
             // The server granted the lock, but too few replicas confirmed it, so release it. A
             // failed release is retried in the background.
-            let (parts, release) = (claim.parts(), || Release::new(AfterRelease::Nothing));
+            let parts = claim.parts();
             let releases = parts
                 .iter()
-                .map(|part| cleanup::release(self, part, release(), request.ttl));
+                .map(|part| cleanup::release(self, part, Release::new(AfterRelease::Nothing), request.ttl));
             drop(Box::pin(join_all(releases.collect::<Vec<_>>())).await);
             guard.in_flight = InFlight::Nothing;
         }
@@ -173,7 +173,8 @@ impl RedisBackend {
     }
 
     fn acquire_script(&self, claim: &Claim, request: &AcquireRequest) -> ScriptCall {
-        let (keys, names) = (claim.keys.all(), self.names());
+        let keys = claim.keys.all();
+        let names = self.names();
         let result = request.max_result_len.map(|_| names.result(claim.name()));
         let script = if request.is_job { &ACQUIRE_FOR_JOB } else { &ACQUIRE };
         let script = script
@@ -238,7 +239,9 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        let (name, stream, count) = (claim.name(), self.names().fences(claim.name()), request.fences());
+        let name = claim.name();
+        let stream = self.names().fences(name);
+        let count = request.fences();
         let options = || (claim.value.text(), millis(request.ttl), count);
         let script = ACQUIRE_WITHOUT_QUEUE.keys(2).arg((name, &stream)).arg(options());
         let reply = match self.run_acquire(claim, script, deadline, in_flight).await? {

@@ -76,7 +76,8 @@ impl Admin for RedisBackend {
             let record = reply::text(&record.ok()?)?;
             let (token, by) = record.split_once(' ')?;
             let is_shared = claim.value.mode != LockMode::Exclusive;
-            (token == claim.value.token.to_string() || is_shared && token == ALL_HOLDERS).then(|| by.to_owned())
+            let is_own = token == claim.value.token.to_string() || (is_shared && token == ALL_HOLDERS);
+            is_own.then(|| by.to_owned())
         })
     }
 }
@@ -206,7 +207,8 @@ impl RedisBackend {
         max_bytes: Option<u32>,
         deadline: &Deadline,
     ) -> BackendResult<Option<HeldLock>> {
-        let (topology, with_queue) = (&self.0.topology, &self.inspect_script(name).arg(max_bytes));
+        let topology = &self.0.topology;
+        let with_queue = &self.inspect_script(name).arg(max_bytes);
         let reply = retry_transient(deadline, || async {
             if let Some(reply) = unless_forbidden(topology.run_unsplit(name, with_queue, deadline).await)? {
                 return Ok(reply);
@@ -219,7 +221,10 @@ impl RedisBackend {
 
     /// Pipelines one request per lock. Returns no replies if the connection fails.
     async fn read_together(&self, names: &[String]) -> Vec<BackendResult<Value>> {
-        let (Some(first), Ok(deadline)) = (names.first(), self.deadline(PAGE_TIMEOUT)) else {
+        let Some(first) = names.first() else {
+            return Vec::new();
+        };
+        let Ok(deadline) = self.deadline(PAGE_TIMEOUT) else {
             return Vec::new();
         };
         let request = |name: &String| self.inspect_script(name).arg(MAX_VALUE_BYTES).into_command();
@@ -269,7 +274,8 @@ pub(super) fn new_names(
     names: BoxStream<'static, BackendResult<Vec<String>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
     // Remember a hash of each name instead of the name, because there may be millions.
-    let (hasher, mut seen) = (RandomState::new(), HashSet::new());
+    let hasher = RandomState::new();
+    let mut seen = HashSet::new();
     Box::pin(names.map_ok(move |mut page| {
         page.retain(|name| seen.insert(hasher.hash_one(name)));
         page

@@ -141,7 +141,8 @@ mod tests {
     fn helper_keys_share_slot_of_lock_despite_hash_tags() {
         for namespace in ["", "shop:", "{shop}:", "a}b{c}"] {
             for key in ["order:1", "{order}:1", "{}", "{", "}{a}"] {
-                let (names, lock) = (names(namespace), format!("{namespace}{key}"));
+                let names = names(namespace);
+                let lock = format!("{namespace}{key}");
                 for helper in [
                     names.fences(&lock),
                     names.waiters(&lock),
@@ -157,7 +158,8 @@ mod tests {
 
     #[test]
     fn all_names_start_with_namespace() {
-        let (names, lock) = (names("shop:"), "shop:order:1");
+        let names = names("shop:");
+        let lock = "shop:order:1";
         assert_eq!(
             names.in_slot(14_824).to_string(),
             "shop:distributed-lock:fences:{000000}"

@@ -71,7 +71,9 @@ impl RedisBackend {
         after: AfterRelease,
         deadline: &Deadline,
     ) -> BackendResult<Released> {
-        let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
+        let name = claim.name();
+        let topology = &self.0.topology;
+        let stay_ms = remaining_ms(after);
         // Read the lock's value first, before `set_holder_expiry` removes this claim from the
         // holder set. If another claim acquires the lock after that removal, it writes a new value.
         // `delete` below expects the old value, so it cannot remove the new holder's lock.
@@ -108,11 +110,15 @@ impl RedisBackend {
     /// concurrent renewal. So this runs that script with the nil owner token, which matches no
     /// holder and therefore removes none.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
-        let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
+        let backend = self.clone();
+        let name = claim.name().to_owned();
+        let mut nobody = claim.value.clone();
         nobody.token = Uuid::nil();
         let script = Arc::new(self.release_with_queue(&name, nobody.text(), AfterRelease::Nothing));
         let send = move |_, timeout| -> BoxFuture<'static, _> {
-            let (backend, name, script) = (backend.clone(), name.clone(), Arc::clone(&script));
+            let backend = backend.clone();
+            let name = name.clone();
+            let script = Arc::clone(&script);
             Box::pin(async move {
                 let deadline = backend.deadline(timeout)?;
                 match backend.0.topology.run_unsplit(&name, &script, &deadline).await? {

@@ -122,7 +122,8 @@ impl RedisBackend {
     pub(crate) fn cluster(nodes: &[Url], settings: &BackendSettings) -> Result<Self, LockError> {
         let endpoints = nodes.iter().map(|url| url::endpoint(url, settings));
         let endpoints = endpoints.collect::<Result<_, _>>()?;
-        let (data_loss_epoch, background) = (Arc::default(), RuntimeRef::default());
+        let data_loss_epoch = Arc::default();
+        let background = RuntimeRef::default();
         let node_settings = settings.clone();
         let add_check = Box::new(move |locator| HealthChecked::new(locator, &node_settings, None) as _);
         let cluster = Cluster::new(endpoints, add_check, Arc::clone(&data_loss_epoch), &background);

@@ -34,7 +34,8 @@ pub(super) fn pages(
     };
     let lock_of_record = |name: &String| {
         let (namespace, helper_key) = name.split_once(RESERVED_PREFIX)?;
-        Some([namespace, helper_key.strip_prefix("schedule:")?.split_once("}:")?.1].concat())
+        let (_, key) = helper_key.strip_prefix("schedule:")?.split_once("}:")?;
+        Some([namespace, key].concat())
     };
     Box::pin(scan.map_ok(move |names| SearchPage {
         namespaces: names.iter().filter_map(namespace).collect(),

@@ -36,8 +36,13 @@ impl Server for RedisBackend {
     }
 
     async fn send_release(&self, claim: &Claim, release: Release, timeout: Duration) -> BackendResult<Released> {
-        let (name, deadline) = (claim.name(), self.deadline(timeout)?);
-        let written = release.written.filter(|_| self.has_one_connection());
+        let name = claim.name();
+        let deadline = self.deadline(timeout)?;
+        let written = if self.has_one_connection() {
+            release.written
+        } else {
+            None
+        };
         // The batch only deletes a lock without a waiter's mark. But a claim that has waited may
         // have waiters behind it that have set no mark. A reply of -1 says to repeat it alone.
         if claim.value.mode == LockMode::Exclusive
@@ -73,7 +78,8 @@ impl Server for RedisBackend {
     fn cancel(&self, connection: Connection) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
             let script = self.release_with_queue(claim.name(), claim.value.text(), AfterRelease::Nothing);
-            let (backend, connection) = (self.clone(), connection.clone());
+            let backend = self.clone();
+            let connection = connection.clone();
             Box::pin(async move {
                 let deadline = backend.deadline(REPLY_TIMEOUT)?;
                 reply::released(&connection.run_script(&script, &deadline).await?)
@@ -109,7 +115,8 @@ impl RedisBackend {
         written: Option<Arc<Notify>>,
         deadline: &Deadline,
     ) -> BackendResult<Option<Value>> {
-        let ((name, waiters, holders), next_gap) = (self.lock_keys(claim.name()), self.next_gap(claim.name()));
+        let (name, waiters, holders) = self.lock_keys(claim.name());
+        let next_gap = self.next_gap(claim.name());
         let keys = [name, &waiters, &holders, next_gap.as_deref().unwrap_or_default()];
         let operation = Operation::Merged {
             script: &RELEASE_BATCH,

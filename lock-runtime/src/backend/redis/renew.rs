@@ -45,7 +45,8 @@ impl RedisBackend {
         let Some((first, _)) = claims.first() else {
             return Vec::new();
         };
-        let (topology, script) = (&self.0.topology, renewal_script(claims));
+        let topology = &self.0.topology;
+        let script = renewal_script(claims);
         let reply = topology.run_unsplit(first.name(), &script, deadline).await;
         if let Some(reply) = reply.transpose() {
             return reply::renewed(reply, claims.len());
@@ -110,9 +111,12 @@ mod tests {
 
     #[test]
     fn renewal_sends_keys_values_and_ttls_or_one_shared_ttl() {
-        let (one, other) = (claim("a", "host 1"), claim("b", ""));
-        let (short, long) = (Duration::from_millis(100), Duration::from_secs(5));
-        let (value, bare) = (one.value.text(), other.value.text());
+        let one = claim("a", "host 1");
+        let other = claim("b", "");
+        let short = Duration::from_millis(100);
+        let long = Duration::from_secs(5);
+        let value = one.value.text();
+        let bare = other.value.text();
         assert_eq!(
             sent(&[(&one, short), (&other, long)]),
             ["2", "a", "b", &value, &bare, "100", "5000"]

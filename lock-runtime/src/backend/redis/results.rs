@@ -18,9 +18,11 @@ impl ResultBackend for RedisBackend {
     }
 
     fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
-        let (claim, result) = (request.claim, request.result);
+        let StoreResult { claim, result, .. } = request;
         Box::pin(async move {
-            let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
+            let name = claim.name();
+            let names = self.names();
+            let topology = &self.0.topology;
             let deadline = self.deadline(timeout)?;
             if let Some(after) = request.release {
                 let script = self
@@ -88,10 +90,12 @@ impl RedisBackend {
     /// This is used when there is no release, or when the release script cannot run, for example
     /// because its keys are on several nodes.
     async fn write_result_in_steps(&self, request: StoreResult<'_>, deadline: &Deadline) -> BackendResult<bool> {
-        let (claim, result) = (request.claim, request.result);
-        let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
-        let (key, ttl) = (names.result(name), millis(result.ttl));
-        let set = command(("SET", key, &result.record, "NX", "PX", ttl));
+        let StoreResult { claim, result, .. } = request;
+        let name = claim.name();
+        let names = self.names();
+        let topology = &self.0.topology;
+        let key = names.result(name);
+        let set = command(("SET", key, &result.record, "NX", "PX", millis(result.ttl)));
         let is_first = topology.run_command(name, &set, deadline).await? != Value::Nil
             || self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record);
         if let Some(after) = request.release {

@@ -73,7 +73,8 @@ impl Subscriptions {
     }
 
     pub(super) fn subscribe_claim(self: &Arc<Self>, claim: &Claim) -> ClaimSubscription {
-        let (token, inbox) = (claim.value.token, Arc::<Notifier>::default());
+        let token = claim.value.token;
+        let inbox = Arc::<Notifier>::default();
         self.channels.lock().claims.insert(token, Arc::clone(&inbox));
         ClaimSubscription {
             channel: self.subscribe(self.granted_channel.clone()),
@@ -87,7 +88,8 @@ impl Subscriptions {
         let mut channels = self.channels.lock();
         let channel = channels.by_name.entry(name.clone()).or_default();
         channel.subscribers += 1;
-        let (topic, is_confirmed) = (channel.topic.subscribe(), channel.is_confirmed);
+        let topic = channel.topic.subscribe();
+        let is_confirmed = channel.is_confirmed;
         let had_task = std::mem::replace(&mut channels.has_task, true);
         // Unlock before spawning: a stopped runtime drops the task at once, and `TaskGuard::drop`
         // locks this mutex.
@@ -146,10 +148,16 @@ impl Subscriptions {
     /// because wakers run executor code.
     fn notify(&self, which: impl Fn(&str, &mut Channel) -> bool) {
         let mut channels = self.channels.lock();
-        let topic = |(name, channel): (&String, &mut Channel)| which(name, channel).then(|| Arc::clone(&channel.topic));
-        let topics: Vec<_> = channels.by_name.iter_mut().filter_map(topic).collect();
+        let mut topics = Vec::new();
+        for (name, channel) in &mut channels.by_name {
+            if which(name, channel) {
+                topics.push(Arc::clone(&channel.topic));
+            }
+        }
         drop(channels);
-        topics.iter().for_each(|topic| topic.notify());
+        for topic in &topics {
+            topic.notify();
+        }
     }
 
     fn is_confirmed(&self, name: &str) -> bool {

@@ -37,7 +37,8 @@ impl RedisJobBackend {
     /// times out. `Ok` means that the caller should retry its operation. Cancel safe.
     pub(super) async fn wait_for_repair(&self, deadline: &Deadline) -> BackendResult<()> {
         if let Ok(mut failure) = Arc::clone(&self.repair_failure).try_lock_owned() {
-            let (servers, key) = (Arc::clone(&self.servers), self.keys[0].clone());
+            let servers = Arc::clone(&self.servers);
+            let key = self.keys[0].clone();
             let step = self.call(&REPAIR).arg(self.repair_id.to_string());
             let background = Arc::downgrade(deadline.runtime());
             deadline.runtime().spawn(async move {

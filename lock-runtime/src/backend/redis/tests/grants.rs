@@ -8,7 +8,8 @@ use super::*;
 #[tokio::test]
 async fn grant_survives_drop_of_waiting_future() {
     let server = Server::start();
-    let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
+    let holder = Process::new(&server).await;
+    let mut next = Process::new(&server).await;
     holder.acquire().await;
     next.join_queue().await;
     for _ in 0..3 {
@@ -22,7 +23,8 @@ async fn grant_survives_drop_of_waiting_future() {
 #[tokio::test]
 async fn first_waiter_gets_lock_while_server_is_out_of_memory() {
     let server = Server::start();
-    let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
+    let holder = Process::new(&server).await;
+    let mut next = Process::new(&server).await;
     let last = fence(&holder.acquire().await);
     next.join_queue().await;
     server.run::<()>(&["CONFIG", "SET", "maxmemory", "1"]);
@@ -39,11 +41,13 @@ async fn contending_processes_never_overlap_or_miss_grant() {
     const PROCESSES: u64 = 8;
     const TURNS: u64 = 50;
     let server = Server::start();
-    let (taken, last) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let taken = Arc::new(AtomicBool::new(false));
+    let last = Arc::new(AtomicU64::new(0));
     let mut tasks = Vec::new();
     for _ in 0..PROCESSES {
         let backend = backend(&server);
-        let (taken, last) = (Arc::clone(&taken), Arc::clone(&last));
+        let taken = Arc::clone(&taken);
+        let last = Arc::clone(&last);
         tasks.push(async move {
             for _ in 0..TURNS {
                 let mut process = Process::with(backend.clone()).await;

@@ -118,18 +118,11 @@ fn claim_of(name: &str) -> Claim {
 }
 
 async fn acquire(backend: &RedisBackend, claim: &Claim, queue: QueueRequest) -> Acquired {
-    let (ttl, queue) = (LONG, Some(queue));
-    Backend::acquire(
-        backend,
-        claim,
-        &AcquireRequest {
-            queue,
-            ..AcquireRequest::new(ttl)
-        },
-        TIMEOUT,
-    )
-    .await
-    .unwrap()
+    let request = AcquireRequest {
+        queue: Some(queue),
+        ..AcquireRequest::new(LONG)
+    };
+    Backend::acquire(backend, claim, &request, TIMEOUT).await.unwrap()
 }
 
 fn fence(acquired: &Acquired) -> Fence {

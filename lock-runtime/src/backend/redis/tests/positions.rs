@@ -6,7 +6,8 @@ use crate::backend::Release;
 #[tokio::test]
 async fn repeated_release_wakes_next_waiter() {
     let server = Server::start();
-    let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
+    let holder = Process::new(&server).await;
+    let mut next = Process::new(&server).await;
     holder.acquire().await;
     next.join_queue().await;
     // Simulate a release that deleted the lock but whose reply was lost.
@@ -20,7 +21,8 @@ async fn repeated_release_wakes_next_waiter() {
 #[tokio::test]
 async fn many_dead_waiters_are_skipped_at_once() {
     let server = Server::start();
-    let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
+    let holder = Process::new(&server).await;
+    let mut next = Process::new(&server).await;
     holder.acquire().await;
     for number in 0..300 {
         let dead = match number % 2 {
@@ -39,7 +41,8 @@ async fn many_dead_waiters_are_skipped_at_once() {
 #[tokio::test]
 async fn queue_expires_with_its_last_waiter() {
     let server = Server::start();
-    let (holder, dead) = (Process::new(&server).await, Process::new(&server).await);
+    let holder = Process::new(&server).await;
+    let dead = Process::new(&server).await;
     holder.acquire().await;
     assert!(queue_keys(&server).is_empty());
     dead.join_queue_with(QueueRequest {
@@ -70,7 +73,8 @@ async fn queue_expires_with_its_last_waiter() {
 async fn foreign_client_and_waiters_exclude_each_other() {
     let server = Server::start();
     let foreign = || server.run::<Option<String>>(&["SET", NAME, "foreign", "NX", "PX", "60000"]);
-    let (first, mut second) = (Process::new(&server).await, Process::new(&server).await);
+    let first = Process::new(&server).await;
+    let mut second = Process::new(&server).await;
     assert!(foreign().is_some());
     first.join_queue().await;
     second.join_queue().await;
@@ -94,7 +98,8 @@ async fn foreign_client_and_waiters_exclude_each_other() {
 async fn foreign_value_at_queue_key_is_ignored() {
     let server = Server::start();
     server.run::<()>(&["SET", QUEUE_KEY, "foreign"]);
-    let (first, second) = (Process::new(&server).await, Process::new(&server).await);
+    let first = Process::new(&server).await;
+    let second = Process::new(&server).await;
     first.acquire().await;
     second.join_queue().await;
     assert_eq!(first.release().await, Released::Done);
@@ -110,17 +115,11 @@ async fn waiting_acquire_fails_on_key_of_wrong_type() {
     let server = Server::start();
     let process = Process::new(&server).await;
     server.run::<()>(&["RPUSH", NAME, "x"]);
-    let (ttl, queue) = (LONG, Some(REQUEST));
-    let reply = Backend::acquire(
-        &process.backend,
-        &process.claim,
-        &AcquireRequest {
-            queue,
-            ..AcquireRequest::new(ttl)
-        },
-        TIMEOUT,
-    )
-    .await;
+    let request = AcquireRequest {
+        queue: Some(REQUEST),
+        ..AcquireRequest::new(LONG)
+    };
+    let reply = Backend::acquire(&process.backend, &process.claim, &request, TIMEOUT).await;
     let failure = reply.unwrap_err();
     assert_eq!(failure.kind, crate::backend::BackendErrorKind::WrongType);
     assert!(queue_keys(&server).is_empty());
@@ -141,7 +140,8 @@ async fn locks_work_without_wait_queue_permissions() {
         ]
         .concat();
         server.run::<()>(&words);
-        let (one, two) = (backend(&server), backend(&server));
+        let one = backend(&server);
+        let two = backend(&server);
         let claims = ["one", "two"].map(|_| claim_of(NAME));
         let ask = async |backend: &RedisBackend, claim| acquire(backend, claim, REQUEST).await;
         let first = fence(&ask(&one, &claims[0]).await);
@@ -189,7 +189,8 @@ async fn manager_reuses_one_channel_for_all_claims() {
 #[tokio::test]
 async fn waiter_resubscribes_and_gets_grant_after_disconnect() {
     let server = Server::start();
-    let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
+    let holder = Process::new(&server).await;
+    let mut next = Process::new(&server).await;
     holder.acquire().await;
     next.join_queue().await;
     server.run::<()>(&["CLIENT", "KILL", "TYPE", "pubsub"]);

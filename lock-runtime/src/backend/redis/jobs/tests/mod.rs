@@ -107,11 +107,13 @@ async fn number_of_keys_does_not_grow_with_jobs() {
             0 => settle(&*store, lease, &JobResult::Done).await,
             1 => settle(&*store, lease, &again(LONG)).await,
             2 => {
-                let (cause, error) = ("failed".to_owned(), "no luck".to_owned());
+                let cause = "failed".to_owned();
+                let error = "no luck".to_owned();
                 settle(&*store, lease, &JobResult::Dead { cause, error }).await
             }
             3 => {
-                let (cause, error) = ("unreadable".to_owned(), "no idea".to_owned());
+                let cause = "unreadable".to_owned();
+                let error = "no idea".to_owned();
                 settle(&*store, lease, &JobResult::Unsupported { cause, error }).await
             }
             _ => SettleReply::Settled,
@@ -132,9 +134,10 @@ async fn number_of_keys_does_not_grow_with_jobs() {
 #[tokio::test]
 async fn unsupported_job_expires_when_idle_worker_returns() {
     let (store, server) = calls();
-    let lease = enqueue_and_lease(&*store, "a").await;
-    let (cause, error) = ("unreadable".to_owned(), "no idea".to_owned());
-    settle(&*store, lease, &JobResult::Unsupported { cause, error }).await;
+    let (id, token) = enqueue_and_lease(&*store, "a").await;
+    let cause = "unreadable".to_owned();
+    let error = "no idea".to_owned();
+    settle(&*store, (id, token), &JobResult::Unsupported { cause, error }).await;
     let mut request = request(&[]);
     let unsupported = store.lease(&request, TIMEOUT).await.unwrap().unsupported;
     request.last_checked = unsupported[0].position;
@@ -144,7 +147,7 @@ async fn unsupported_job_expires_when_idle_worker_returns() {
     let member = format!("w:{}", request.worker_id);
     let _: u8 = server.run(&["ZADD", &queue_key("ended"), "1", &member]);
     let leases = store.lease(&request, TIMEOUT).await.unwrap();
-    assert_eq!(leases.dead[0].id, lease.0);
+    assert_eq!(leases.dead[0].id, id);
 }
 
 #[tokio::test]
@@ -166,6 +169,7 @@ async fn all_keys_of_queue_share_one_slot() {
 async fn repeated_result_gets_same_reply() {
     let (store, _server) = calls();
     let lease = enqueue_and_lease(&*store, "a").await;
+    let (id, _) = lease;
     for _ in 0..2 {
         assert_eq!(
             settle(&*store, lease, &again(Duration::ZERO)).await,
@@ -179,21 +183,18 @@ async fn repeated_result_gets_same_reply() {
     let token = Uuid::new_v4();
     store.lease(&request(&[token]), TIMEOUT).await.unwrap();
     for _ in 0..2 {
-        assert_eq!(
-            settle(&*store, (lease.0, token), &again(LONG)).await,
-            SettleReply::Exhausted
-        );
+        assert_eq!(settle(&*store, (id, token), &again(LONG)).await, SettleReply::Exhausted);
     }
     assert_eq!(
-        settle(&*store, (lease.0, token), &JobResult::HandedBack).await,
+        settle(&*store, (id, token), &JobResult::HandedBack).await,
         SettleReply::NotLeased
     );
     for result in [JobResult::HandedBack, JobResult::Done] {
-        let lease = enqueue_and_lease(&*store, "b").await;
+        let (id, token) = enqueue_and_lease(&*store, "b").await;
         for _ in 0..2 {
-            assert_eq!(settle(&*store, lease, &result).await, SettleReply::Settled);
+            assert_eq!(settle(&*store, (id, token), &result).await, SettleReply::Settled);
         }
-        store.cancel(lease.0, TIMEOUT).await.unwrap();
+        store.cancel(id, TIMEOUT).await.unwrap();
     }
 }
 
@@ -201,12 +202,12 @@ async fn repeated_result_gets_same_reply() {
 async fn token_of_ended_lease_cannot_lease_another_job() {
     let (store, _server) = calls();
     for result in [JobResult::Done, again(LONG), JobResult::HandedBack] {
-        let lease = enqueue_and_lease(&*store, "a").await;
-        settle(&*store, lease, &result).await;
-        store.cancel(lease.0, TIMEOUT).await.unwrap();
+        let (id, token) = enqueue_and_lease(&*store, "a").await;
+        settle(&*store, (id, token), &result).await;
+        store.cancel(id, TIMEOUT).await.unwrap();
         let other = call("b");
         store.enqueue(&other, TIMEOUT).await.unwrap();
-        let late = store.lease(&request(&[lease.1]), TIMEOUT).await.unwrap();
+        let late = store.lease(&request(&[token]), TIMEOUT).await.unwrap();
         assert_eq!(late.leased, [], "{result:?}");
         store.cancel(other.id, TIMEOUT).await.unwrap();
     }
@@ -216,31 +217,31 @@ async fn token_of_ended_lease_cannot_lease_another_job() {
 async fn outcome_is_forgotten_after_it_expires() {
     let (store, server) = calls();
     let key = queue_key;
-    let lease = enqueue_and_lease(&*store, "a").await;
-    settle(&*store, lease, &JobResult::Done).await;
-    let (done, token) = (format!("d:{}", lease.0), format!("t:{}", lease.1));
-    for member in [&done, &token] {
-        let _: i64 = server.run(&["ZADD", &key("ended"), "XX", "CH", "1", member]);
+    let (id, token) = enqueue_and_lease(&*store, "a").await;
+    settle(&*store, (id, token), &JobResult::Done).await;
+    for member in [format!("d:{id}"), format!("t:{token}")] {
+        let _: i64 = server.run(&["ZADD", &key("ended"), "XX", "CH", "1", &member]);
     }
-    assert_eq!(store.find(lease.0, TIMEOUT).await.unwrap(), FindReply::Nothing);
-    let next = enqueue_and_lease(&*store, "b").await;
-    settle(&*store, next, &JobResult::Done).await;
+    assert_eq!(store.find(id, TIMEOUT).await.unwrap(), FindReply::Nothing);
+    let (next_id, next_token) = enqueue_and_lease(&*store, "b").await;
+    settle(&*store, (next_id, next_token), &JobResult::Done).await;
     let ended: BTreeSet<String> = server.run(&["ZRANGE", &key("ended"), "0", "-1"]);
     assert_eq!(
         ended,
-        BTreeSet::from([format!("d:{}", next.0), format!("t:{}", next.1)])
+        BTreeSet::from([format!("d:{next_id}"), format!("t:{next_token}")])
     );
     let leases: Vec<String> = server.run(&["HKEYS", &key("leases")]);
-    assert_eq!(leases, [next.1.to_string()]);
+    assert_eq!(leases, [next_token.to_string()]);
 }
 
 #[tokio::test]
 async fn out_of_memory_server_rejects_new_jobs_but_runs_existing_ones() {
     let (store, server) = calls();
     let running = enqueue_and_lease(&*store, "a").await;
-    let dead = enqueue_and_lease(&*store, "b").await;
-    let (cause, error) = ("failed".to_owned(), "no luck".to_owned());
-    settle(&*store, dead, &JobResult::Dead { cause, error }).await;
+    let (dead, token) = enqueue_and_lease(&*store, "b").await;
+    let cause = "failed".to_owned();
+    let error = "no luck".to_owned();
+    settle(&*store, (dead, token), &JobResult::Dead { cause, error }).await;
     for group in ["c", "d"] {
         store.enqueue(&call(group), TIMEOUT).await.unwrap();
     }
@@ -263,8 +264,8 @@ async fn out_of_memory_server_rejects_new_jobs_but_runs_existing_ones() {
         settle(&*store, (leases.leased[0].id, token), &JobResult::Done).await,
         SettleReply::Settled
     );
-    assert!(store.retry(dead.0, Uuid::new_v4(), TIMEOUT).await.unwrap());
-    assert_eq!(store.cancel(dead.0, TIMEOUT).await.unwrap(), Cancellation::Cancelled);
+    assert!(store.retry(dead, Uuid::new_v4(), TIMEOUT).await.unwrap());
+    assert_eq!(store.cancel(dead, TIMEOUT).await.unwrap(), Cancellation::Cancelled);
     assert_eq!(store.count(TIMEOUT).await.unwrap().counts.due, 2);
 }
 
@@ -429,7 +430,7 @@ async fn drain(store: &dyn JobBackend) -> Vec<Uuid> {
         settle(store, (job.id, job.token), &JobResult::Done).await;
         ran.push((job.group.clone(), job.id));
     }
-    ran.sort_by(|a, b| a.0.cmp(&b.0));
+    ran.sort_by(|(group, _), (other, _)| group.cmp(other));
     ran.into_iter().map(|(_, id)| id).collect()
 }
 
@@ -439,7 +440,8 @@ async fn large_queue_is_repaired_in_steps_despite_further_evictions() {
     let ids = many_jobs(&*store).await;
     let token = Uuid::new_v4();
     let first = store.lease(&request(&[token]), TIMEOUT).await.unwrap().leased[0].id;
-    let (cause, error) = ("unreadable".to_owned(), "too new".to_owned());
+    let cause = "unreadable".to_owned();
+    let error = "too new".to_owned();
     settle(&*store, (first, token), &JobResult::Unsupported { cause, error }).await;
     let evict = |name: &str| server.run::<u8>(&["DEL", &queue_key(name)]);
     assert_eq!(evict("heads"), 1);
@@ -557,7 +559,8 @@ async fn scheduled_job_survives_eviction_or_becomes_dead_letter() {
         ("jobs", JobState::Dead),
         ("payloads", JobState::Dead),
     ] {
-        let ((store, server), job) = (calls(), after("later", LONG));
+        let (store, server) = calls();
+        let job = after("later", LONG);
         store.enqueue(&job, TIMEOUT).await.unwrap();
         store.enqueue(&call("now"), TIMEOUT).await.unwrap();
         assert_eq!(server.run::<u8>(&["DEL", &queue_key(name)]), 1);
