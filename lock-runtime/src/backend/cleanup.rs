@@ -97,7 +97,8 @@ pub(super) async fn release<S: Server>(
     release: Release,
     ttl: Duration,
 ) -> BackendResult<Released> {
-    let (releases, mut successor) = (server.releases(), release.successor);
+    let releases = server.releases();
+    let mut successor = release.successor;
     let send = |after, timeout| {
         // Only the first attempt names the successor. By the next one, that waiter may have given
         // up its claim, whose position would then block the lock until it expires.
@@ -123,7 +124,10 @@ fn sender<S: Server>(server: &S, claim: &Claim) -> impl SendRelease + use<S> {
     let owned = Arc::new((server.clone(), claim.clone()));
     move |after, timeout| {
         let owned = Arc::clone(&owned);
-        Box::pin(async move { owned.0.send_release(&owned.1, Release::new(after), timeout).await })
+        Box::pin(async move {
+            let (server, claim) = &*owned;
+            server.send_release(claim, Release::new(after), timeout).await
+        })
     }
 }
 
@@ -135,19 +139,23 @@ mod tests {
     use crate::manager::mock_backend::{MockBackend, active_leases};
     use crate::sync::Mutex;
 
-    /// Fails the first release, and records for each release whether it named a successor.
+    /// Fails the first release.
     #[derive(Clone, Default)]
-    struct FailsOnce(ReleaseRetries, Arc<Mutex<Vec<bool>>>);
+    struct FailsOnce {
+        releases: ReleaseRetries,
+        /// For each release, whether it named a successor.
+        named_successor: Arc<Mutex<Vec<bool>>>,
+    }
 
     impl Server for FailsOnce {
         type Request = ();
 
         fn releases(&self) -> &ReleaseRetries {
-            &self.0
+            &self.releases
         }
 
         async fn send_release(&self, _: &Claim, release: Release, _: Duration) -> BackendResult<Released> {
-            let mut sent = self.1.lock();
+            let mut sent = self.named_successor.lock();
             sent.push(release.successor.is_some());
             match sent.len() {
                 1 => Err(crate::backend::BackendError::unknown("the connection broke")),
@@ -162,8 +170,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn retried_release_names_no_successor() {
-        let (server, (_, manager)) = (FailsOnce::default(), MockBackend::default().manager());
-        server.0.start(&active_leases(&manager).background);
+        let server = FailsOnce::default();
+        let (_, manager) = MockBackend::default().manager();
+        server.releases.start(&active_leases(&manager).background);
         let claim = Claim {
             keys: Key::from("k").into(),
             value: OwnerToken::for_test(1, "owner"),
@@ -177,6 +186,6 @@ mod tests {
             waiter: std::sync::Weak::new(),
         });
         release(&server, &claim, request, Duration::from_secs(1)).await.unwrap();
-        assert_eq!(*server.1.lock(), [true, false]);
+        assert_eq!(*server.named_successor.lock(), [true, false]);
     }
 }

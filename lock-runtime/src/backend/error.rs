@@ -152,12 +152,18 @@ pub(crate) async fn retry_transient_if<T, F: Future<Output = BackendResult<T>>>(
         if (Duration::from_nanos(1)..LAST_ATTEMPTS).contains(&deadline.left()) {
             late_reason = Some(error.reason.clone());
         }
-        (error.kind == BackendErrorKind::Transient && may_repeat(error)).then(|| backoff.next())
+        if error.kind == BackendErrorKind::Transient && may_repeat(error) {
+            Some(backoff.next())
+        } else {
+            None
+        }
     };
     retry(deadline, policy, operation).await.map_err(|mut error| {
         // The last attempt may have timed out only because it began so late. Report why the attempt
         // before it failed.
-        if let Some(reason) = late_reason.filter(|_| deadline.left().is_zero()) {
+        if let Some(reason) = late_reason
+            && deadline.left().is_zero()
+        {
             error.reason = reason;
         }
         error

@@ -136,9 +136,11 @@ impl ReleaseRetries {
         let Some(runtime) = self.0.runtime.get() else {
             return Err((runtime_ended(), after));
         };
-        let (clock, started) = (runtime.clock, runtime.clock.now());
+        let clock = runtime.clock;
+        let started = clock.now();
         let longest = runtime.latency.at_least(RESULT_TIMEOUT);
-        let (mut elapsed, mut maybe_released) = (Duration::ZERO, false);
+        let mut elapsed = Duration::ZERO;
+        let mut maybe_released = false;
         loop {
             let failure = match send(after.later(elapsed), longest.saturating_sub(elapsed)).await {
                 // An earlier request whose reply was lost may have released the lock. This reply
@@ -163,7 +165,8 @@ impl ReleaseRetries {
         let Some(runtime) = self.0.runtime.get() else {
             return;
         };
-        let (retries, background) = (self.clone(), Arc::clone(&runtime));
+        let retries = self.clone();
+        let background = Arc::clone(&runtime);
         let repeat = move |next, resend_for| {
             retries.repeat(&background, next, AfterRelease::Nothing, ttl, resend_for, send);
         };
@@ -199,13 +202,16 @@ impl ReleaseRetries {
         resend_for: Duration,
         send: impl SendRelease,
     ) {
-        let (retries, background) = (self.clone(), Arc::clone(runtime));
+        let retries = self.clone();
+        let background = Arc::clone(runtime);
         // This guard delays the calling thread's exit until the release has been tried once.
         // Otherwise, returning from `main` could end the process with the lock still held.
         let mut in_progress = Some(thread_exit::begin_release());
         let task = async move {
-            let (clock, started) = (background.clock, background.clock.now());
-            let (mut deadline, mut has_reply) = (started.plus(ttl), false);
+            let clock = background.clock;
+            let started = clock.now();
+            let mut deadline = started.plus(ttl);
+            let mut has_reply = false;
             for delay in doubling_delays() {
                 let permit = tokio::select! {
                     biased;
@@ -219,12 +225,17 @@ impl ReleaseRetries {
                 let is_last = retries.0.last_call.is_cancelled();
                 let sent = clock.now();
                 let reply = send(after.later(sent.since(started)), REPLY_TIMEOUT).await;
-                drop((permit, in_progress.take()));
+                drop(permit);
+                drop(in_progress.take());
                 let now = clock.now();
                 // `WrongType` counts as a confirmed release, because a Redis key of another type
                 // holds no lock.
-                let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
-                if is_over && !std::mem::replace(&mut has_reply, true) {
+                let is_confirmed = match reply {
+                    Ok(_) => true,
+                    Err(failure) => failure.kind == BackendErrorKind::WrongType,
+                };
+                if is_confirmed && !has_reply {
+                    has_reply = true;
                     deadline = deadline.min(now.plus(resend_for));
                 }
                 // Extend `deadline` if this release timed out and none has been confirmed yet: the
@@ -320,11 +331,10 @@ mod tests {
     }
 
     fn server(replies: impl IntoIterator<Item = Reply>) -> (Sent, impl SendRelease) {
-        let (began, sent) = (Instant::now(), Sent::default());
-        let (record, replies) = (
-            Arc::clone(&sent),
-            Mutex::new(replies.into_iter().collect::<VecDeque<_>>()),
-        );
+        let began = Instant::now();
+        let sent = Sent::default();
+        let record = Arc::clone(&sent);
+        let replies = Mutex::new(replies.into_iter().collect::<VecDeque<_>>());
         let send = move |after, timeout| {
             let at = u64::try_from(began.elapsed().as_millis()).unwrap() / 10 * 10;
             record.lock().push((at, after));
@@ -350,10 +360,8 @@ mod tests {
     }
 
     fn retries() -> (Arc<BackgroundRuntime>, ReleaseRetries) {
-        let (runtime, reference) = (
-            Arc::new(BackgroundRuntime::on_caller_runtime(Handle::current())),
-            RuntimeRef::default(),
-        );
+        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(Handle::current()));
+        let reference = RuntimeRef::default();
         reference.set(&runtime);
         (runtime, ReleaseRetries::new(reference))
     }
@@ -440,7 +448,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn release_retries_outlast_ttl_only_while_server_hangs() {
-        let (hangs, refuses) = ((4_000, Err(Applied::No)), (0, Err(Applied::No)));
+        let hangs = (4_000, Err(Applied::No));
+        let refuses = (0, Err(Applied::No));
         // The server resumes after 30 requests, or never.
         for (failure, failures, last_second) in [(hangs, 30, 146..160), (hangs, 999, 295..305), (refuses, 999, 60..62)]
         {
@@ -488,12 +497,15 @@ mod tests {
 
     #[test]
     fn recently_released_claims_are_remembered() {
-        let (retries, ours) = (ReleaseRetries::default(), Uuid::new_v4());
+        let retries = ReleaseRetries::default();
+        let ours = Uuid::new_v4();
         let holder = format!("{ours} owner").into_bytes();
         assert!(!retries.is_released(&holder));
         retries.record_released(ours);
         assert!(retries.is_released(&holder) && !retries.is_released(b"a foreign value"));
-        (0..MAX_RELEASED_TOKENS).for_each(|_| retries.record_released(Uuid::new_v4()));
+        for _ in 0..MAX_RELEASED_TOKENS {
+            retries.record_released(Uuid::new_v4());
+        }
         assert!(!retries.is_released(&holder));
         assert_eq!(retries.0.released_tokens.lock().len(), MAX_RELEASED_TOKENS);
     }

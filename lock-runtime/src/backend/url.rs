@@ -152,7 +152,8 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
 
 /// Lists the schemes that the enabled features support.
 fn schemes() -> String {
-    let (redis, tls) = (cfg!(feature = "redis"), cfg!(feature = "tls"));
+    let redis = cfg!(feature = "redis");
+    let tls = cfg!(feature = "tls");
     let schemes = [
         ("`redis://`", redis),
         ("`rediss://`", redis && tls),
@@ -163,9 +164,8 @@ fn schemes() -> String {
         ("`postgres://`", cfg!(feature = "postgres")),
     ];
     let enabled: Vec<_> = schemes
-        .iter()
-        .filter(|scheme| scheme.1)
-        .map(|scheme| scheme.0)
+        .into_iter()
+        .filter_map(|(scheme, is_enabled)| is_enabled.then_some(scheme))
         .collect();
     let or = if enabled.is_empty() { "" } else { " or " };
     format!("{}{or}`memory://`", enabled.join(", "))

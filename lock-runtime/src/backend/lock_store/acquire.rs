@@ -79,7 +79,8 @@ struct Acquire {
 
 impl Acquire {
     async fn run(self: Arc<Self>) -> BackendResult<Acquired> {
-        let (client, key) = (&self.shared.client, &self.key);
+        let client = &self.shared.client;
+        let key = &self.key;
         if let Some(result) = self.result_before_acquire().await? {
             return Ok(Acquired::Cached(Some(result)));
         }
@@ -103,7 +104,8 @@ impl Acquire {
         // The previous holder may have stored its result since the first read.
         if let Some(result) = self.result().await.transpose() {
             // A failed release is retried in the background.
-            let (releases, send) = (&self.shared.releases, self.begin_release().sender());
+            let releases = &self.shared.releases;
+            let send = self.begin_release().sender();
             drop(releases.release(AfterRelease::Nothing, self.request.ttl, send).await);
             return Ok(Acquired::Cached(Some(result?)));
         }
@@ -119,7 +121,8 @@ impl Acquire {
         if self.request.max_result_len.is_none() {
             return Ok(None);
         }
-        let (client, key) = (&self.shared.client, value_key(&self.key.name, None));
+        let client = &self.shared.client;
+        let key = value_key(&self.key.name, None);
         Ok(client.call(self.timeout, client.store.get(&key)).await?.map(Arc::from))
     }
 
@@ -129,7 +132,8 @@ impl Acquire {
         if self.request.max_result_len.is_none() {
             return Ok(None);
         }
-        let (began, shared) = (self.clock.now(), self.key.result_read());
+        let began = self.clock.now();
+        let shared = self.key.result_read();
         let mut last = shared.lock().await;
         // `forget` may have deleted what an earlier read has found.
         if let Some((_, result)) = last.as_ref().filter(|(sent, _)| *sent > began) {

@@ -41,18 +41,22 @@ impl Turn {
     /// Returns how much longer `request` must pause to give other processes a turn. The pause is
     /// capped so that the request does not time out on a free lock.
     pub(super) fn pause_left(&self, request: &AcquireRequest, now: BootInstant) -> Option<Duration> {
-        let (release, ends) = self.release.zip(self.ends)?;
+        let release = self.release?;
+        let ends = self.ends?;
         let left = release.at.plus(release.pause.min(request.max_wait / 4)).since(now);
-        (self.is_series && release.at >= ends && !left.is_zero()).then_some(left)
+        let must_pause = self.is_series && release.at >= ends && !left.is_zero();
+        must_pause.then_some(left)
     }
 
     /// Records a grant. `requested` is when the acquire began.
     pub(super) fn record_grant(&mut self, requested: BootInstant) {
-        let is_back_to_back = |(release, ends): (LastRelease, BootInstant)| {
-            let has_paused = self.is_series && release.at >= ends;
-            !has_paused && requested < release.at.plus(release.pause)
+        self.is_series = match (self.release.take(), self.ends) {
+            (Some(release), Some(ends)) => {
+                let has_paused = self.is_series && release.at >= ends;
+                !has_paused && requested < release.at.plus(release.pause)
+            }
+            _ => false,
         };
-        self.is_series = self.release.take().zip(self.ends).is_some_and(is_back_to_back);
         if !self.is_series {
             self.ends = Some(requested.plus(TURN));
         }

@@ -92,7 +92,8 @@ impl LockStoreBackend {
     }
 
     async fn renew_one(&self, claim: &Claim, ttl: Duration, timeout: Duration) -> BackendResult<Renewed> {
-        let (name, token) = (claim.name().to_owned(), claim.value.text());
+        let name = claim.name().to_owned();
+        let token = claim.value.text();
         let renew = async move |store: Arc<dyn DynStore>| store.renew(&name, &token, ttl).await;
         Ok(match self.0.client.send(timeout, renew).await? {
             Ownership::Held => Renewed::Extended,
@@ -114,7 +115,8 @@ impl LockStoreBackend {
     async fn page(&self, prefix: &str, cursor: Option<String>) -> BackendResult<Page> {
         let deadline = deadline(&self.0.client.runtime, REPLY_TIMEOUT)?;
         retry_transient(&deadline, || {
-            let (prefix, cursor) = (prefix.to_owned(), cursor.clone());
+            let prefix = prefix.to_owned();
+            let cursor = cursor.clone();
             let list = async move |store: Arc<dyn DynStore>| store.list(&prefix, cursor.as_deref()).await;
             self.0.client.send(deadline.left(), list)
         })
@@ -189,7 +191,7 @@ impl Admin for LockStoreBackend {
                 return Ok(None);
             };
             let Page { locks, next: cursor } = backend.page(&prefix, cursor).await?;
-            let next = cursor.is_some().then_some((backend, prefix, cursor));
+            let next = cursor.map(|cursor| (backend, prefix, Some(cursor)));
             Ok(Some((locks.into_iter().map(held_lock).collect(), next)))
         }))
     }

@@ -46,7 +46,8 @@ impl Release {
         }
         let release = Arc::clone(self);
         let reply = self.shared.client.send(timeout, async move |store| {
-            let (name, token) = (&release.key.name, &release.token);
+            let name = &release.key.name;
+            let token = &release.token;
             match after {
                 AfterRelease::Nothing => release.record(store.release(name, token).await),
                 AfterRelease::TakenFor(time) => store.renew(name, token, time).await,
@@ -62,8 +63,11 @@ impl Release {
     /// Records the store's reply and wakes the waiters. Runs on the store's thread, so it works
     /// even if the caller stops polling `send`.
     fn record(&self, reply: Result<Ownership, StoreError>) -> Result<Ownership, StoreError> {
-        if let (Ok(Ownership::Held), Ok(background)) = (&reply, self.shared.client.background()) {
-            let (latency, now) = (background.latency.get(), background.clock.now());
+        if matches!(reply, Ok(Ownership::Held))
+            && let Ok(background) = self.shared.client.background()
+        {
+            let latency = background.latency.get();
+            let now = background.clock.now();
             self.key.turn.lock().record_release(latency, now);
             self.key.waiters.notify();
         }

@@ -45,7 +45,8 @@ impl LockStoreBackend {
             if old.as_deref().is_some_and(&stays) {
                 return Ok(false);
             }
-            let (own_key, new) = (Arc::clone(&key), new.clone());
+            let own_key = Arc::clone(&key);
+            let new = new.clone();
             let set = async move |store: Arc<dyn DynStore>| {
                 let new = new.as_ref().map(|(text, ttl)| (&**text, *ttl));
                 store.compare_and_set(&own_key, old.as_deref(), new).await
@@ -109,7 +110,8 @@ impl RecordBackend for LockStoreBackend {
 
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(async move {
-            let (key, deadline) = (value_key(name, Some(record.kind)), self.deadline(timeout)?);
+            let key = value_key(name, Some(record.kind));
+            let deadline = self.deadline(timeout)?;
             let (old, now_ms) = try_join(self.get(Arc::clone(&key), &deadline), self.now_ms(&deadline)).await?;
             let text = format!("{} {now_ms} {}", record.number, record.text);
             let new = Some((text.into(), Duration::from_millis(record.retention_ms)));
@@ -134,7 +136,8 @@ impl ResultBackend for LockStoreBackend {
 
     fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            let (key, deadline) = (value_key(request.claim.name(), None), self.deadline(timeout)?);
+            let key = value_key(request.claim.name(), None);
+            let deadline = self.deadline(timeout)?;
             let new = Some((request.result.record.as_str().into(), request.result.ttl));
             let is_first = self.set_unless(key, None, new, |_| true, &deadline).await?;
             if let Some(after) = request.release {

@@ -35,7 +35,9 @@ impl LockStoreBackend {
             && let Ok(background) = self.0.client.background()
         {
             watchers.has_task = true;
-            let (shared, key, clock) = (Arc::clone(&self.0), Arc::clone(&key), background.clock);
+            let shared = Arc::clone(&self.0);
+            let key = Arc::clone(&key);
+            let clock = background.clock;
             background.spawn(async move {
                 tokio::select! {
                     () = until_idle(&key, clock) => {}
@@ -115,7 +117,8 @@ impl Shared {
     }
 
     async fn until_released(&self, key: &KeyState) -> BackendResult<()> {
-        let (store, name) = (Arc::clone(&self.client.store), Arc::clone(&key.name));
+        let store = Arc::clone(&self.client.store);
+        let name = Arc::clone(&key.name);
         let watch = async move {
             let released = tokio::time::timeout(WATCH_TIMEOUT, store.released(&name)).await;
             released.unwrap_or(Ok(())).map_err(failed)

@@ -25,17 +25,27 @@ type Callback = dyn Fn() -> BoxFuture<'static, Result<Login, Box<dyn Error + Sen
 /// A call of the callback, which may still be running.
 struct Invocation {
     started: Instant,
-    /// The callback's result, and when it arrived.
-    answer: Shared<BoxFuture<'static, (Result<Login, CredentialsError>, Instant)>>,
+    answer: Shared<BoxFuture<'static, Answer>>,
     is_refused: bool,
+}
+
+/// The callback's result, and when it arrived.
+#[derive(Clone)]
+struct Answer {
+    login: Result<Login, CredentialsError>,
+    arrived: Instant,
 }
 
 impl Invocation {
     fn has_expired(&self) -> bool {
-        self.answer.peek().is_some_and(|(login, arrived)| {
-            let took = (*arrived - self.started) * u32::from(login.is_ok() && !self.is_refused);
-            arrived.elapsed() >= ANSWER_LIFETIME + took
-        })
+        let Some(answer) = self.answer.peek() else {
+            return false;
+        };
+        let mut lifetime = ANSWER_LIFETIME;
+        if answer.login.is_ok() && !self.is_refused {
+            lifetime += answer.arrived - self.started;
+        }
+        answer.arrived.elapsed() >= lifetime
     }
 }
 
@@ -87,7 +97,7 @@ impl Credentials {
             last.take_if(|call| call.has_expired());
             last.get_or_insert_with(|| self.call()).answer.clone()
         };
-        answer.await.0
+        answer.await.login
     }
 
     /// Records that a server has refused the last credentials.
@@ -98,7 +108,8 @@ impl Credentials {
     }
 
     fn call(&self) -> Invocation {
-        let (callback, started) = (Arc::clone(&self.callback), Instant::now());
+        let callback = Arc::clone(&self.callback);
+        let started = Instant::now();
         let answer = async move {
             // Run the callback in its own task, so that a panic ends only that task.
             let task = AbortOnDropHandle::new(tokio::spawn(async move { callback().await }));
@@ -107,7 +118,10 @@ impl Credentials {
                 Ok(Err(_)) => Err(CredentialsError::Panicked),
                 Err(_) => Err(CredentialsError::Timeout),
             };
-            (login, Instant::now())
+            Answer {
+                login,
+                arrived: Instant::now(),
+            }
         };
         let answer = answer.boxed().shared();
         tokio::spawn(answer.clone());
@@ -143,7 +157,8 @@ mod tests {
         let credentials = counting(0);
         let ask = async |tenths: u64| {
             sleep(Duration::from_millis(tenths * 100)).await;
-            credentials.fetch().await.unwrap().1
+            let (_, password) = credentials.fetch().await.unwrap();
+            password
         };
         assert_eq!(join_all((0..150).map(ask)).await.last().unwrap(), "15");
     }
@@ -153,9 +168,11 @@ mod tests {
         let credentials = counting(29);
         assert!(timeout(Duration::from_secs(3), credentials.fetch()).await.is_err());
         sleep(Duration::from_secs(40)).await;
-        assert_eq!(credentials.fetch().now_or_never().unwrap().unwrap().1, "1");
+        let (_, password) = credentials.fetch().now_or_never().unwrap().unwrap();
+        assert_eq!(password, "1");
         credentials.refused();
-        assert_eq!(credentials.fetch().await.unwrap().1, "2");
+        let (_, password) = credentials.fetch().await.unwrap();
+        assert_eq!(password, "2");
         assert!(matches!(counting(31).fetch().await, Err(CredentialsError::Timeout)));
     }
 }

@@ -81,7 +81,8 @@ impl Resolver {
     }
 
     fn start(&self, host: &str) -> Lookup {
-        let (began, found) = (Instant::now(), (self.look_up)(host.to_owned()));
+        let began = Instant::now();
+        let found = (self.look_up)(host.to_owned());
         let answer = async move {
             let addresses = match timeout(LOOKUP_TIMEOUT, found).await {
                 Ok(Ok(addresses)) if addresses.is_empty() => {
@@ -92,8 +93,10 @@ impl Resolver {
                     "the DNS lookup got no answer within {LOOKUP_TIMEOUT:?}"
                 ))),
             };
-            let (addresses, took) = (addresses.map_err(Arc::new), began.elapsed());
-            Answer { addresses, took }
+            Answer {
+                addresses: addresses.map_err(Arc::new),
+                took: began.elapsed(),
+            }
         };
         let answer = answer.boxed().shared();
         tokio::spawn(answer.clone());
@@ -143,7 +146,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_attempt_leaves_its_lookup_to_next_one() {
-        let (resolver, began) = (resolver(), Instant::now());
+        let resolver = resolver();
+        let began = Instant::now();
         timeout(SLOW_LOOKUP * 3, resolver.resolve("5000")).await.unwrap_err();
         assert!(resolver.slow_lookup().unwrap().contains("DNS lookup of `5000`"));
         resolver.resolve("5000").await.unwrap();

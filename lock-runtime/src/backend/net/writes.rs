@@ -26,7 +26,10 @@ pub(crate) struct Writes {
 
 impl Writes {
     pub(crate) fn watch(self: &Arc<Self>, stream: Box<dyn Stream>) -> Box<dyn Stream> {
-        Box::new(Watched(stream, Arc::clone(self)))
+        Box::new(Watched {
+            stream,
+            writes: Arc::clone(self),
+        })
     }
 
     /// Notifies `written` once the requests that are queued now have been written. If the
@@ -49,7 +52,9 @@ impl Writes {
             if poll.is_ready() || self.is_blocked.load(Ordering::Relaxed) {
                 self.notify_when_written(written);
             } else {
-                written.iter().for_each(|written| written.notify_one());
+                for waiter in &written {
+                    waiter.notify_one();
+                }
             }
             poll
         })
@@ -64,26 +69,29 @@ impl Writes {
     }
 }
 
-struct Watched(Box<dyn Stream>, Arc<Writes>);
+struct Watched {
+    stream: Box<dyn Stream>,
+    writes: Arc<Writes>,
+}
 
 impl AsyncRead for Watched {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Watched {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let poll = Pin::new(&mut self.0).poll_write(cx, bytes);
-        self.1.record(poll)
+        let poll = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.writes.record(poll)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let poll = Pin::new(&mut self.0).poll_flush(cx);
-        self.1.record(poll)
+        let poll = Pin::new(&mut self.stream).poll_flush(cx);
+        self.writes.record(poll)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -82,13 +82,12 @@ pub(in crate::backend) async fn retried_dead_letter_goes_last_in_its_group(fixtu
 }
 
 pub(in crate::backend) async fn retried_dead_letter_gets_all_attempts_back(fixture: StoreFixture) {
-    let id = fixture
-        .stored(NewJob {
-            max_attempts: 2,
-            delay: Duration::from_millis(1),
-            ..call("a")
-        })
-        .await;
+    let new = NewJob {
+        max_attempts: 2,
+        delay: Duration::from_millis(1),
+        ..call("a")
+    };
+    let id = fixture.stored(new).await;
     for settled in [SettleReply::Settled, SettleReply::Exhausted] {
         let job = fixture.lease_soon().await;
         assert_eq!(fixture.settle(&job, again(Duration::ZERO)).await, settled);

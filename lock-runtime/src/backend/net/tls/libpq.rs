@@ -59,9 +59,13 @@ impl SharedConfig {
             warn_of_any_certificate();
             verify = Verify::Nothing;
         }
-        let roots = (verify != Verify::Nothing).then(|| TrustedRoots::load(tls.ca.as_deref()));
+        let roots = if verify == Verify::Nothing {
+            None
+        } else {
+            Some(Arc::new(TrustedRoots::load(tls.ca.as_deref())?))
+        };
         let verifier = Verifier {
-            roots: roots.transpose()?.map(Arc::new),
+            roots,
             checks_name: verify == Verify::ChainAndName,
             host: None,
             algorithms: provider.signature_verification_algorithms,
@@ -162,18 +166,25 @@ impl ServerCertVerifier for Verifier {
             return verify_tls12_signature(message, cert, dss, &self.algorithms).map_err(unusable_key);
         }
         // For TLS 1.2, rustls has no function that takes only a key.
-        let (key, mut key_algorithm) = (read_key(cert)?, Vec::new());
+        let key = read_key(cert)?;
+        let mut key_algorithm = Vec::new();
         key.algorithm.encode_value(&mut key_algorithm).map_err(bad_encoding)?;
-        let schemes = self.algorithms.mapping.iter().filter(|entry| entry.0 == dss.scheme);
-        let is_valid = schemes.flat_map(|entry| entry.1).any(|algorithm| {
+        let schemes = self
+            .algorithms
+            .mapping
+            .iter()
+            .filter(|(scheme, _)| *scheme == dss.scheme);
+        let is_valid = schemes.flat_map(|(_, algorithms)| *algorithms).any(|algorithm| {
             *algorithm.public_key_alg_id() == key_algorithm
                 && algorithm
                     .verify_signature(key.subject_public_key.raw_bytes(), message, dss.signature())
                     .is_ok()
         });
-        is_valid
-            .then(HandshakeSignatureValid::assertion)
-            .ok_or_else(|| unusable_key(CertificateError::BadSignature.into()))
+        if is_valid {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(unusable_key(CertificateError::BadSignature.into()))
+        }
     }
 
     fn verify_tls13_signature(
