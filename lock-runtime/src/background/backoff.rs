@@ -49,12 +49,14 @@ mod tests {
 
     #[test]
     fn delays_are_random_within_bounds() {
-        let (shortest, longest) = (Duration::from_millis(10), Duration::from_millis(30));
+        let shortest = Duration::from_millis(10);
+        let longest = Duration::from_millis(30);
         let mut backoff = JitteredBackoff::new(shortest, longest);
         assert_eq!(backoff.next(), shortest);
         let delays: Vec<_> = (0..1_000).map(|_| backoff.next()).collect();
         assert!(delays.iter().all(|delay| (shortest..=longest).contains(delay)));
-        let (low, high) = (Duration::from_millis(15), Duration::from_millis(25));
+        let low = Duration::from_millis(15);
+        let high = Duration::from_millis(25);
         assert!(delays.iter().any(|delay| *delay < low) && delays.iter().any(|delay| *delay > high));
     }
 }

@@ -4,37 +4,48 @@ use std::time::Duration;
 
 use crate::background::clock::BootInstant;
 
-/// The initial and the maximum interval between two events about the same problem.
-const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// The first interval between two events about the same problem.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_INTERVAL: Duration = Duration::from_secs(300);
 /// If a new outage begins soon after the previous one, rate limiting delays its first log event by
 /// at most this long.
 const MAX_DELAY_AFTER_OUTAGE: Duration = Duration::from_secs(30);
 
 /// Rate-limits the log events about a persistent problem. The interval doubles after each event, up
 /// to a maximum.
-///
-/// The field is `(earliest time of the next event, current interval)`, or `None` before the first
-/// event.
 #[derive(Debug, Default)]
-pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);
+pub(crate) struct LogThrottle {
+    /// `None` before the first event.
+    pause: Option<Pause>,
+}
+
+/// The time after an event in which no other is logged.
+#[derive(Debug, Clone, Copy)]
+struct Pause {
+    ends: BootInstant,
+    interval: Duration,
+}
 
 impl LogThrottle {
     /// Returns true if the rate limit allows an event now, and counts it as logged.
     pub(crate) fn is_due(&mut self, now: BootInstant) -> bool {
-        let interval = match self.0 {
-            Some((next, _)) if now < next => return false,
-            Some((next, interval)) if now.since(next) < LOG_INTERVAL.1 => (interval * 2).min(LOG_INTERVAL.1),
-            Some(_) | None => LOG_INTERVAL.0,
+        let interval = match self.pause {
+            Some(pause) if now < pause.ends => return false,
+            Some(pause) if now.since(pause.ends) < MAX_INTERVAL => (pause.interval * 2).min(MAX_INTERVAL),
+            Some(_) | None => MIN_INTERVAL,
         };
-        self.0 = Some((now.plus(interval), interval));
+        self.pause = Some(Pause {
+            ends: now.plus(interval),
+            interval,
+        });
         true
     }
 
     /// Call this when a problem ends. If it comes back, it may be logged again after at most
     /// [`MAX_DELAY_AFTER_OUTAGE`].
     pub(crate) fn limit_delay(&mut self, now: BootInstant) {
-        if let Some((next, _)) = &mut self.0 {
-            *next = (*next).min(now.plus(MAX_DELAY_AFTER_OUTAGE));
+        if let Some(pause) = &mut self.pause {
+            pause.ends = pause.ends.min(now.plus(MAX_DELAY_AFTER_OUTAGE));
         }
     }
 }

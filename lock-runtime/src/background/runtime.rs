@@ -123,7 +123,9 @@ impl BackgroundRuntime {
 
     pub(crate) fn stop(&self) {
         self.wakers.stop();
-        self.wakers.values().into_iter().for_each(Waker::wake);
+        for waker in self.wakers.values() {
+            waker.wake();
+        }
         if let Some(thread) = &self.thread {
             thread.stop();
         }
@@ -149,7 +151,9 @@ async fn wake_tasks(wakers: Arc<Timer<Waker>>, clock: Clock) {
     let wakers = &driver.0;
     while !wakers.is_stopped() {
         let now = clock.now();
-        wakers.take_due(now).into_iter().for_each(Waker::wake);
+        for waker in wakers.take_due(now) {
+            waker.wake();
+        }
         let next = wakers.next_wake(now);
         tokio::select! {
             biased;

@@ -113,8 +113,9 @@ mod tests {
 
     #[tokio::test]
     async fn request_begins_at_once_and_ends_without_its_caller() {
-        let ((began, mut has_begun), (reply, replied), (ended, has_ended)) =
-            (oneshot::channel(), oneshot::channel(), oneshot::channel());
+        let (began, mut has_begun) = oneshot::channel();
+        let (reply, replied) = oneshot::channel();
+        let (ended, has_ended) = oneshot::channel();
         let request = async move {
             began.send(()).unwrap();
             ended.send(replied.await).unwrap();

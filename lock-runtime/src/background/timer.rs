@@ -88,7 +88,9 @@ impl<T: Clone> Timer<T> {
             state.sort();
         }
         self.wake_if_earlier(&mut state, at);
-        (key, !std::mem::replace(&mut state.has_driver, true))
+        let needs_driver = !state.has_driver;
+        state.has_driver = true;
+        (key, needs_driver)
     }
 
     /// Reschedules entries, ignoring removed ones. `entries` is iterated under the timer's mutex.
@@ -231,8 +233,14 @@ mod tests {
         BootInstant::from_nanos(0).plus(Duration::from_secs(seconds))
     }
 
-    fn insert(timer: &Timer<u64>, seconds: u64) -> (TimerKey, bool) {
-        timer.insert(at(seconds), |_| seconds)
+    fn insert(timer: &Timer<u64>, seconds: u64) -> TimerKey {
+        let (key, _) = timer.insert(at(seconds), |_| seconds);
+        key
+    }
+
+    fn insert_starts_driver(timer: &Timer<u64>, seconds: u64) -> bool {
+        let (_, needs_driver) = timer.insert(at(seconds), |_| seconds);
+        needs_driver
     }
 
     fn has_changed(timer: &Timer<u64>) -> bool {
@@ -242,12 +250,12 @@ mod tests {
     #[test]
     fn insert_starts_driver_only_if_none_is_running() {
         let timer = Arc::<Timer<u64>>::default();
-        assert!(insert(&timer, 1).1);
-        assert!(!insert(&timer, 1).1);
+        assert!(insert_starts_driver(&timer, 1));
+        assert!(!insert_starts_driver(&timer, 1));
         timer.next_wake(at(0));
         assert!(has_changed(&timer));
         drop(DriverGuard(Arc::clone(&timer)));
-        assert!(insert(&timer, 2).1);
+        assert!(insert_starts_driver(&timer, 2));
         assert!(has_changed(&timer), "the new driver knows no time yet");
         assert_eq!(timer.values().len(), 3);
     }
@@ -256,7 +264,8 @@ mod tests {
     fn removing_earliest_entry_does_not_postpone_wake_up() {
         let timer = Timer::default();
         assert_eq!(timer.next_wake(at(0)), BootInstant::NEVER);
-        let (late, early) = (insert(&timer, 2).0, insert(&timer, 1).0);
+        let late = insert(&timer, 2);
+        let early = insert(&timer, 1);
         assert_eq!(timer.next_wake(at(0)), at(1));
         assert_eq!(timer.remove(early), Some(1));
         assert_eq!(
@@ -274,9 +283,9 @@ mod tests {
     #[test]
     fn key_of_removed_entry_matches_no_other_entry() {
         let timer = Timer::default();
-        let removed = insert(&timer, 1).0;
+        let removed = insert(&timer, 1);
         assert_eq!(timer.remove(removed), Some(1));
-        let next = insert(&timer, 2).0;
+        let next = insert(&timer, 2);
         timer.update([(removed, at(0))]);
         assert_eq!(timer.remove(removed), None);
         assert_eq!(timer.next_wake(at(1)), at(2));
@@ -287,7 +296,7 @@ mod tests {
     fn short_lived_entries_wake_driver_once() {
         let timer = Timer::default();
         for round in 0..100 {
-            let (key, _) = insert(&timer, 1);
+            let key = insert(&timer, 1);
             assert_eq!(has_changed(&timer), round == 0);
             assert_eq!(timer.remove(key), Some(1));
             assert!(timer.take_due(at(0)).is_empty());
@@ -298,7 +307,7 @@ mod tests {
     #[test]
     fn entry_is_due_once_and_stays_registered() {
         let timer = Timer::default();
-        let (key, _) = insert(&timer, 1);
+        let key = insert(&timer, 1);
         assert!(timer.take_due(at(0)).is_empty());
         assert_eq!(timer.take_due(at(1)), [1]);
         assert!(timer.take_due(at(1)).is_empty());
@@ -321,12 +330,12 @@ mod tests {
     fn only_earlier_entry_notifies_driver() {
         let timer = Timer::default();
         assert!(
-            insert(&timer, 4).1 && has_changed(&timer),
+            insert_starts_driver(&timer, 4) && has_changed(&timer),
             "an idle driver must be woken"
         );
         timer.next_wake(at(0));
         for (seconds, notifies) in [(8, false), (4, false), (2, true), (2, false)] {
-            let (key, _) = insert(&timer, seconds);
+            let key = insert(&timer, seconds);
             assert_eq!(has_changed(&timer), notifies, "{seconds}");
             timer.update([(key, at(9))]);
             assert!(!has_changed(&timer));
