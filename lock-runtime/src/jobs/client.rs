@@ -119,7 +119,10 @@ impl JobClient {
         let deadline = Deadline::after(&self.background.without_thread(), timeout);
         async move {
             let mut delays = doubling_delays();
-            let policy = |error: &BackendError| delays.next().filter(|_| error.kind == BackendErrorKind::Transient);
+            let policy = |error: &BackendError| match error.kind {
+                BackendErrorKind::Transient => delays.next(),
+                _ => None,
+            };
             let send = || request(&*store, REPLY_TIMEOUT.min(deadline.left()));
             retry(&deadline, policy, send).await
         }

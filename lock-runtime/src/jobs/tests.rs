@@ -39,7 +39,8 @@ fn run(run: JobRun) -> Running {
 }
 
 pub(crate) async fn ship(locks: &LockManager, log: &Log, number: u32) -> Result<Outcome<()>, LockError> {
-    let (mut call, returns) = (JobCall::new(&FUNCTION), returns_or_queues());
+    let mut call = JobCall::new(&FUNCTION);
+    let returns = returns_or_queues();
     let attribute = call.attribute(&SPEC);
     attribute.manager(locks);
     attribute.key(Key::from("order"));

@@ -32,7 +32,9 @@ pub(super) async fn watch(client: &JobClient) -> Infallible {
         return pending().await;
     };
     client.background.sleep(LONG_WAIT).await;
-    let (key, context, now) = (Arc::new(key), &client.context, client.background.clock.now());
+    let key = Arc::new(key);
+    let context = &client.context;
+    let now = client.background.clock.now();
     if worker.add(&key) >= worker.concurrency
         && context.warnings.admit_for(FunctionWarning::AllSlotsWait, function, now)
     {

@@ -75,12 +75,17 @@ impl Function {
     /// Returns true if `<Type>::name` is not the annotated method. A macro cannot see the trait of
     /// an `impl`, and that path prefers an inherent method.
     fn is_shadowed(&self) -> bool {
-        self.type_names.is_some_and(|type_names| {
-            let [called, inner_item] = type_names();
-            // The name of a trait method is `<Type as Trait>::name`.
-            let inherent = called.rsplit_once("::").filter(|_| !called.starts_with('<'));
-            inherent.is_some_and(|(its_impl, _)| !inner_item.starts_with(its_impl))
-        })
+        let Some(type_names) = self.type_names else {
+            return false;
+        };
+        let [called, inner_item] = type_names();
+        // The name of a trait method is `<Type as Trait>::name`.
+        if called.starts_with('<') {
+            return false;
+        }
+        called
+            .rsplit_once("::")
+            .is_some_and(|(its_impl, _)| !inner_item.starts_with(its_impl))
     }
 
     /// Sets the option `formerly`. Jobs that were enqueued under these paths run this function.
@@ -106,10 +111,15 @@ impl Function {
     /// Checks that every parameter of the function has a value, either in the job's `arguments` or
     /// in the worker's `state`.
     pub(crate) fn check(&self, arguments: &Stored, state: &WorkerState) -> Result<(), Unreadable> {
-        self.inputs.iter().try_for_each(|input| match input.state_type() {
-            Some(wanted) if !(wanted.is_in)(state) => Err(Unreadable::state(self.path, wanted.name)),
-            _ => input.check(arguments),
-        })
+        for input in self.inputs {
+            if let Some(wanted) = input.state_type()
+                && !(wanted.is_in)(state)
+            {
+                return Err(Unreadable::state(self.path, wanted.name));
+            }
+            input.check(arguments)?;
+        }
+        Ok(())
     }
 
     /// Returns the names of the arguments without a parameter, and of the parameters without an
@@ -129,7 +139,8 @@ impl Function {
 
 /// Returns true if the strings are equal. `==` cannot be used in a `const fn`.
 const fn is_same(one: &str, other: &str) -> bool {
-    let (one, other) = (one.as_bytes(), other.as_bytes());
+    let one = one.as_bytes();
+    let other = other.as_bytes();
     let mut index = 0;
     while index < one.len() && index < other.len() && one[index] == other[index] {
         index += 1;
@@ -364,10 +375,10 @@ fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
             "two functions with `on_conflict = \"queue\"` have the path `{path}`, so their jobs cannot be told apart; rename one of them"
         );
     }
-    let (one, other) = (one.path, other.path);
     format!(
-        "both `{one}` and `{other}` would run the jobs enqueued under `{path}`; remove `{path}` from one \
-         function's `formerly`"
+        "both `{}` and `{}` would run the jobs enqueued under `{path}`; remove `{path}` from one function's \
+         `formerly`",
+        one.path, other.path
     )
 }
 
@@ -443,7 +454,8 @@ mod tests {
     #[test]
     fn unused_state_is_refused_only_if_another_is_missing() {
         let functions = Functions::of([&SHIP].into_iter()).ok().unwrap();
-        let (none, unused) = (WorkerState::default(), WorkerState::default().with(7_i32));
+        let none = WorkerState::default();
+        let unused = WorkerState::default().with(7_i32);
         assert_eq!(Vec::from_iter(functions.missing_states(&none)), [("shop::ship", "u8")]);
         assert!(functions.check_states(&none).is_ok());
         let error = functions.check_states(&unused).unwrap_err().to_string();

@@ -128,8 +128,12 @@ impl JobRun {
         let run = Ambient::read(|ambient| match &ambient.invoker {
             Invoker::Worker(run) => Arc::clone(run).downcast().ok().map(Self),
             Invoker::Application | Invoker::Enqueue(_) => None,
-        });
-        run.filter(|run| run.0.function == function && !run.0.started.swap(true, Ordering::AcqRel))
+        })?;
+        if run.0.function != function {
+            return None;
+        }
+        let was_started = run.0.started.swap(true, Ordering::AcqRel);
+        if was_started { None } else { Some(run) }
     }
 
     pub(crate) fn runner(&self) -> &dyn Runner {

@@ -78,10 +78,8 @@ mod tests {
         #[error("no invoice")]
         struct Outer(#[source] std::io::Error);
 
-        let (outer, chain) = (
-            || Outer(std::io::Error::other("disk full")),
-            Err("no invoice: disk full".to_owned()),
-        );
+        let outer = || Outer(std::io::Error::other("disk full"));
+        let chain = Err("no invoice: disk full".to_owned());
         assert_eq!((&&&&&&Shown(&Err::<u8, _>(outer()))).result(), chain);
         assert_eq!(
             (&&&&&&Shown(&Err::<u8, Box<dyn Error + Send + Sync>>(outer().into()))).result(),

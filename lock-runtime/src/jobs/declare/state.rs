@@ -16,7 +16,8 @@ struct Value {
 
 impl WorkerState {
     pub(crate) fn with<T: Any + Send + Sync>(mut self, value: T) -> Self {
-        let (type_name, boxed) = (type_name::<T>(), Arc::new(Box::new(value)));
+        let type_name = type_name::<T>();
+        let boxed = Arc::new(Box::new(value));
         Arc::make_mut(&mut self.0).insert(TypeId::of::<T>(), Value { type_name, boxed });
         self
     }

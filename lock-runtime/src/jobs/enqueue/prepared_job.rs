@@ -84,7 +84,9 @@ impl PreparedJob {
     /// `tied` is the lease of the transaction, which may have left its body.
     fn of(method: &'static str, call: impl Future, tied: Option<&Lease>) -> Result<Self, LockError> {
         let mut call = capture(method, call)?;
-        let (named, body, default) = (call.manager.take(), current(), LockManager::current());
+        let named = call.manager.take();
+        let body = current();
+        let default = LockManager::current();
         let context = match (&named, tied.or(body.as_ref()), &default) {
             (Some(manager), _, _) | (None, None, Some(manager)) => &*manager.0.context,
             (None, Some(lease), _) => queue_of(lease),
@@ -136,7 +138,8 @@ impl PreparedJob {
     /// Checks that the job suits a transaction that is tied to `lease`, and sets its time.
     #[cfg(feature = "__sqlx")]
     pub(crate) fn for_transaction(self, lease: &Lease, due: Option<Due>) -> Result<Self, LockError> {
-        let (own, tied) = (self.key.namespace(), &queue_of(lease).namespace);
+        let own = self.key.namespace();
+        let tied = &queue_of(lease).namespace;
         if own != tied && !self.names_manager {
             let reason = format!(
                 "the job is in the namespace {own:?}, but the transaction's lock is in {tied:?}; prepare the job in \

@@ -32,7 +32,8 @@ const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 /// then be enqueued behind them.
 pub(crate) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<Precondition, LockError> {
     manager.0.context.add_namespace(&mut key)?;
-    let (client, group) = (JobClient::new(manager, Some(&key))?, Arc::<str>::from(key.as_str()));
+    let client = JobClient::new(manager, Some(&key))?;
+    let group = Arc::<str>::from(key.as_str());
     Ok(Box::pin(async move {
         let reply = client.request_for_call(move |store, timeout| {
             let group = Arc::clone(&group);
@@ -60,7 +61,8 @@ pub(crate) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Res
 /// twice. If this future is dropped or the request times out, a background request withdraws the
 /// job. With `coalesce` it stays, because other calls may already rely on it.
 pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Option<Due>) -> Result<Ticket, LockError> {
-    let (client, function) = (JobClient::new(manager, Some(&call.key))?, call.function);
+    let client = JobClient::new(manager, Some(&call.key))?;
+    let function = call.function;
     let (key, mut job) = new_job(&client.context, call)?;
     if let Some(due) = due {
         due.check(&key, &job)?;
@@ -99,7 +101,9 @@ pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Opti
 }
 
 pub(crate) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(Key, NewJob), LockError> {
-    let (settings, key, function) = (&context.queue, call.key, call.function);
+    let settings = &context.queue;
+    let key = call.key;
+    let function = call.function;
     let arguments = call.arguments.0.map_err(|unstorable| LockError::Unstorable {
         key: key.clone(),
         argument: unstorable.name,
@@ -114,7 +118,8 @@ pub(crate) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(K
         arguments: Stored(arguments),
         trace,
     };
-    let (digest, payload) = (function.coalesces.then(|| payload.digest()), payload.encode());
+    let digest = function.coalesces.then(|| payload.digest());
+    let payload = payload.encode();
     if payload.len() > settings.max_payload_bytes {
         return Err(LockError::JobTooLarge {
             key,
@@ -151,8 +156,10 @@ impl Drop for PendingEnqueue<'_> {
         if !self.must_withdraw {
             return;
         }
-        let (Ticket(id), context) = (self.ticket, Arc::clone(&self.client.context));
-        let (key, function) = (self.key.clone(), self.function);
+        let Ticket(id) = self.ticket;
+        let context = Arc::clone(&self.client.context);
+        let key = self.key.clone();
+        let function = self.function;
         self.client.request_in_background(
             &TaskTracker::new(),
             WITHDRAWAL_RETRY,

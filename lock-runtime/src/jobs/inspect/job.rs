@@ -148,7 +148,11 @@ impl Job {
     }
 
     fn time_in_state(&self, states: &[JobState]) -> Option<SystemTime> {
-        system_time(self.record.at).filter(|_| states.contains(&self.record.state))
+        if states.contains(&self.record.state) {
+            system_time(self.record.at)
+        } else {
+            None
+        }
     }
 
     /// Returns the number of attempts that have ended.

@@ -125,7 +125,8 @@ impl Queue {
     /// If the future is dropped, the job is withdrawn, unless a worker already has it or other
     /// calls may have been coalesced with it.
     pub fn enqueue<T: Queued, E>(&self, call: impl Future<Output = Result<T, E>>) -> Enqueue<'static> {
-        let (manager, call) = (self.manager.clone(), capture("enqueue", call));
+        let manager = self.manager.clone();
+        let call = capture("enqueue", call);
         Enqueue::new(|due| async move {
             let mut call = call?;
             manager.0.context.add_namespace(&mut call.key)?;
@@ -276,8 +277,10 @@ impl Queue {
                 FindReply::Job(record) if is_held_here(client, &record.group) => {
                     // A job releases its lock just before its result arrives.
                     if record.state != JobState::Running || settled_by.left().is_zero() {
-                        let (key, by) = (record.group.into(), Private(Reentry::AwaitedJob));
-                        return Err(LockError::Reentered { key, by });
+                        return Err(LockError::Reentered {
+                            key: record.group.into(),
+                            by: Private(Reentry::AwaitedJob),
+                        });
                     }
                     interval = Some(WAIT_POLL_INTERVAL / 10);
                 }

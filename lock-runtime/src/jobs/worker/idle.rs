@@ -38,7 +38,8 @@ async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<b
         JobState::Running,
         JobState::Due,
     ];
-    let (mut blocked_keys, mut out_of_reach) = (HashSet::new(), 0);
+    let mut blocked_keys = HashSet::new();
+    let mut out_of_reach = 0;
     for state in states {
         let first = out_of_reach;
         loop {

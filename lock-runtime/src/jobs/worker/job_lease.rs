@@ -111,7 +111,8 @@ impl JobLeases {
     ///
     /// If a job lease is lost, a running job goes on under its lock.
     async fn extend(&self, batch: &[(Uuid, Uuid)]) -> BackendResult<()> {
-        let (leases, lease) = (batch.to_vec(), self.lease);
+        let leases = batch.to_vec();
+        let lease = self.lease;
         // Use `lease * 2 / 3` as the timeout, so that the request times out when the job leases
         // expire. The heartbeat runs after a third of their ttl, so two thirds are left.
         let extended = self.client.request_with(
@@ -192,7 +193,10 @@ impl JobLease {
     /// Cancel safe: the backend ignores a request that arrives after [`start`](Self::start).
     pub(super) async fn park(&self, group: &str) -> Result<(), LockError> {
         let _parked = Parked::new(self, group);
-        let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
+        let id = self.id;
+        let token = self.token;
+        let lease = self.leases.lease;
+        let client = &self.leases.client;
         let request = client.request(move |store, timeout| store.park(id, token, lease, timeout));
         let is_parked = self.recalled.run_until_cancelled(request).await.unwrap_or(Ok(false));
         if is_parked.map_err(|failure| client.error(None, failure))? {
@@ -205,7 +209,10 @@ impl JobLease {
     /// run counts as one of the job's attempts. Returns false if this worker has lost the job
     /// lease.
     pub(super) async fn start(&self) -> Result<bool, LockError> {
-        let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
+        let id = self.id;
+        let token = self.token;
+        let lease = self.leases.lease;
+        let client = &self.leases.client;
         let started = client.request(move |store, timeout| store.start(id, token, lease, timeout));
         started.await.map_err(|failure| client.error(None, failure))
     }
@@ -223,7 +230,8 @@ impl JobLease {
     /// starts the job.
     pub(super) fn settle(&self, result: JobResult) -> impl Future<Output = BackendResult<SettleReply>> + use<> {
         self.settled.store(true, Ordering::Release);
-        let (id, token) = (self.id, self.token);
+        let id = self.id;
+        let token = self.token;
         let leases = Arc::clone(&self.leases);
         leases.unsettled.lock().insert((id, token));
         let run = Settlement { id, token, result };

@@ -338,9 +338,9 @@ impl Worker {
         }
         let functions = Functions::of_this_program()?;
         functions.check_states(&self.state)?;
-        functions
-            .missing_states(&self.state)
-            .for_each(|(path, name)| telemetry::state_missing(&Unreadable::state(path, name).reason));
+        for (path, name) in functions.missing_states(&self.state) {
+            telemetry::state_missing(&Unreadable::state(path, name).reason);
+        }
         Ok((functions, JobClient::new(&self.manager, None)?))
     }
 }
@@ -357,7 +357,8 @@ async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>,
     let _counted = Counted;
     let mut interval = tokio::time::interval(COUNT_INTERVAL.max(poll_interval.unwrap_or_default()));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (never_polls, mut is_busy) = (client.store.poll_interval().is_none(), context.is_busy.subscribe());
+    let never_polls = client.store.poll_interval().is_none();
+    let mut is_busy = context.is_busy.subscribe();
     loop {
         interval.tick().await;
         let was_idle = !*is_busy.borrow_and_update();

@@ -229,7 +229,9 @@ impl<'a> Poller<'a> {
 
     /// Signs the worker off after its last poll. A shutdown waits for that.
     fn sign_off_when(&self, stopped: CancellationToken) -> JoinHandle<()> {
-        let (client, requests, id) = (self.leases.client.clone(), self.requests.clone(), self.worker_id);
+        let client = self.leases.client.clone();
+        let requests = self.requests.clone();
+        let id = self.worker_id;
         let unfinished = client.context.tasks.token();
         self.leases.client.background.spawn(async move {
             stopped.cancelled().await;
@@ -256,7 +258,7 @@ impl<'a> Poller<'a> {
             && self.supported.is_empty()
             && self.in_flight.len() < MAX_POLLS_IN_FLIGHT
             && room >= self.concurrency.div_ceil(MAX_POLLS_IN_FLIGHT).min(JOBS_PER_POLL);
-        self.next.filter(|_| may_overlap)
+        if may_overlap { self.next } else { None }
     }
 
     /// Plans a poll for `at`, unless one is planned earlier.
@@ -276,18 +278,24 @@ impl<'a> Poller<'a> {
     }
 
     fn poll(&mut self, coverage: Coverage) {
-        let (leases, is_repeated) = (self.leases, !self.unanswered.is_empty());
+        let leases = self.leases;
+        let is_repeated = !self.unanswered.is_empty();
         let (mut request, reserved) = self.unanswered.pop_front().unwrap_or_else(|| {
             let reserved = self.slots.reserve(JOBS_PER_POLL);
             (self.request(reserved.len()), reserved)
         });
-        request.watch_interval = self.interval.filter(|_| coverage != Coverage::OwnProcess);
+        request.watch_interval = if coverage == Coverage::OwnProcess {
+            None
+        } else {
+            self.interval
+        };
         // The backend extends this time when half of it has passed.
         request.idle_for = request
             .watch_interval
             .map(|interval| (interval + FULL_POLL_INTERVAL) * 2);
         let in_flight = self.requests.token();
-        (self.last_sent, self.next) = (Instant::now(), None);
+        self.last_sent = Instant::now();
+        self.next = None;
         self.next_without_room = Instant::now() + FULL_POLL_INTERVAL;
         self.in_flight.push(Box::pin(async move {
             if is_repeated {
@@ -413,7 +421,8 @@ async fn lease_jobs(
     request: LeaseJobsRequest,
     in_flight: TaskTrackerToken,
 ) -> BackendResult<PollReply> {
-    let (owner, sent) = (Arc::clone(leases), leases.client.background.clock.now());
+    let owner = Arc::clone(leases);
+    let sent = leases.client.background.clock.now();
     // A shutdown must wait for the reply, so that its jobs are returned.
     let unfinished = (leases.client.context.tasks.token(), in_flight);
     let reply = leases.client.request_with(

@@ -39,7 +39,8 @@ fn job_span(context: &ManagerContext, ticket: Uuid, key: &str, payload: Option<&
         age_ms = Empty,
         outcome = Empty,
     );
-    if let (Some(propagation), Some(payload)) = (&context.queue.propagation, payload)
+    if let Some(propagation) = &context.queue.propagation
+        && let Some(payload) = payload
         && !payload.trace.is_empty()
     {
         propagation.extract(&payload.trace, &span);
@@ -217,7 +218,8 @@ pub(super) fn lower_lock_busy(context: &ManagerContext, job: &LeasedJob, keys: &
         .warnings
         .admit_for(FunctionWarning::LowerLockBusy, function, Clock::for_caller().now())
     {
-        let (job_key, redact) = (Key::from(&job.group), context.redact_keys);
+        let job_key = Key::from(&job.group);
+        let redact = context.redact_keys;
         let keys: Vec<_> = keys.iter().map(|key| shown(key, redact).to_string()).collect();
         warn!(
             target: TARGET, function, ticket = %job.id, key = %keys.join(", "), job_key = %shown(&job_key, redact),
