@@ -82,7 +82,8 @@ fn value(tx: &Transaction<'_>, key: &str) -> rusqlite::Result<Option<String>> {
 
 impl LockStore for SqliteStore {
     async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
-        let (key, token) = (key.to_owned(), token.to_owned());
+        let key = key.to_owned();
+        let token = token.to_owned();
         self.transaction(move |tx| {
             if ownership(tx, &key, &token)? == Ownership::Missing {
                 let insert = "INSERT INTO locks VALUES (NULL, ?1, ?2, unixepoch('subsec') + ?3)";
@@ -96,7 +97,8 @@ impl LockStore for SqliteStore {
     }
 
     async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
-        let (key, token) = (key.to_owned(), token.to_owned());
+        let key = key.to_owned();
+        let token = token.to_owned();
         self.transaction(move |tx| {
             let update = "UPDATE locks SET expires_at = unixepoch('subsec') + ?3 WHERE key = ?1 AND token = ?2";
             tx.execute(update, (&key, &token, ttl.as_secs_f64()))?;
@@ -106,7 +108,8 @@ impl LockStore for SqliteStore {
     }
 
     async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
-        let (key, token) = (key.to_owned(), token.to_owned());
+        let key = key.to_owned();
+        let token = token.to_owned();
         self.transaction(move |tx| {
             let before = ownership(tx, &key, &token)?;
             tx.execute("DELETE FROM locks WHERE key = ?1 AND token = ?2", (&key, &token))?;
@@ -138,7 +141,8 @@ impl LockStore for SqliteStore {
         old: Option<&str>,
         new: Option<(&str, Duration)>,
     ) -> Result<bool, StoreError> {
-        let (key, old) = (key.to_owned(), old.map(str::to_owned));
+        let key = key.to_owned();
+        let old = old.map(str::to_owned);
         let new = new.map(|(text, ttl)| (text.to_owned(), ttl.as_secs_f64()));
         self.transaction(move |tx| {
             if value(tx, &key)? != old {
@@ -156,11 +160,13 @@ impl LockStore for SqliteStore {
 
     /// The cursor is the first key of the page.
     async fn list(&self, prefix: &str, cursor: Option<&str>) -> Result<Page, StoreError> {
-        let (from, prefix) = (cursor.unwrap_or(prefix).to_owned(), prefix.to_owned());
+        let from = cursor.unwrap_or(prefix).to_owned();
+        let prefix = prefix.to_owned();
         self.transaction(move |tx| {
             let select = "SELECT key, token, max(0.0, expires_at - unixepoch('subsec')) FROM locks
                           WHERE key >= ?1 ORDER BY key";
-            let (mut select, mut locks) = (tx.prepare(select)?, Vec::new());
+            let mut select = tx.prepare(select)?;
+            let mut locks = Vec::new();
             for row in select.query_map([from], |row| row.try_into())? {
                 let (key, token, left): (String, String, f64) = row?;
                 if !key.starts_with(&prefix) {

@@ -207,9 +207,10 @@ impl Violations {
 impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the `LockStore` conformance check failed:")?;
-        self.0
-            .iter()
-            .try_for_each(|(rule, reason)| write!(f, "\n- {rule}: {reason}"))
+        for (rule, reason) in &self.0 {
+            write!(f, "\n- {rule}: {reason}")?;
+        }
+        Ok(())
     }
 }
 

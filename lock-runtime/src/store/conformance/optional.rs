@@ -29,12 +29,12 @@ pub(super) fn if_supported<T>(reply: Result<T, StoreError>) -> Result<Option<T>,
 
 pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key, .. } = subject;
-    let Some(record) = request("inspect", async { if_supported(second.0.inspect(key).await) }).await? else {
+    let Some(record) = request("inspect", async { if_supported(second.store.inspect(key).await) }).await? else {
         return Ok(());
     };
     let message = "`inspect` found a holder for a key that was never locked";
     ensure(record.is_none(), message)?;
-    let inspect = || request("inspect", second.0.inspect(key));
+    let inspect = || request("inspect", second.store.inspect(key));
 
     let sent = Instant::now();
     let (token, _) = first.acquire(key, LONG_TTL).await?;
@@ -64,7 +64,7 @@ pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>
 pub(super) async fn released_waits_for_the_release(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key, .. } = subject;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
-    let mut released = pin!(second.0.released(key));
+    let mut released = pin!(second.store.released(key));
     if let Ok(reply) = timeout(QUIET_PERIOD, released.as_mut()).await {
         let returned = request("released", async { if_supported(reply) }).await?;
         ensure(returned.is_none(), "`released` returned while the lock was held")?;
@@ -77,17 +77,18 @@ pub(super) async fn released_waits_for_the_release(subject: &Subject<impl LockSt
         woken.map_err(|_| "`released` did not return after another client had released the lock")?
     };
     tokio::try_join!(first.release_held(key, &token), woken)?;
-    let at_once = timeout(MAX_LATENESS, request("released", second.0.released(key))).await;
+    let at_once = timeout(MAX_LATENESS, request("released", second.store.released(key))).await;
     at_once.map_err(|_| "`released` did not return for a lock that was already free; it must subscribe to releases first, then check whether the lock is free")?
 }
 
 pub(super) async fn fencing_tokens_increase_across_keys(subject: &Subject<impl LockStore>) -> Verdict {
-    if !subject.first.0.orders_fences_across_keys() {
+    if !subject.first.store.orders_fences_across_keys() {
         return Ok(());
     }
     let mut last = None;
     for (round, suffix) in ["a", "a", "a", "b", "a", "c", "b"].into_iter().enumerate() {
-        let (client, key) = (subject.client(round / 2), format!("{}-{suffix}", subject.key));
+        let client = subject.client(round / 2);
+        let key = format!("{}-{suffix}", subject.key);
         let (token, fence) = client.acquire(&key, LONG_TTL).await?;
         if let Some((earlier, earlier_suffix)) = last.replace((fence, suffix)) {
             let after = if earlier_suffix == suffix {
@@ -104,7 +105,8 @@ pub(super) async fn fencing_tokens_increase_across_keys(subject: &Subject<impl L
 
 /// Returns all pages, sorted by key, or `None` if the store has no `list`.
 pub(super) async fn list(store: &impl LockStore, prefix: &str) -> Verdict<Option<Vec<(String, LockRecord)>>> {
-    let (mut locks, mut cursor) = (Vec::new(), None);
+    let mut locks = Vec::new();
+    let mut cursor = None;
     loop {
         let page = async { if_supported(store.list(prefix, cursor.as_deref()).await) };
         let Some(Page { locks: page, next }) = request("list", page).await? else {
@@ -126,24 +128,24 @@ pub(super) async fn list(store: &impl LockStore, prefix: &str) -> Verdict<Option
 pub(super) async fn list_returns_the_held_locks_with_the_prefix(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key, .. } = subject;
     let prefix = format!("{key}:a_");
-    if list(&*second.0, &prefix).await?.is_none() {
+    if list(&*second.store, &prefix).await?.is_none() {
         return Ok(());
     }
     let mut held = Vec::new();
     for suffix in ["A_", "a", "a_", "a_1", "a_\u{10ffff}x", "ab"] {
         let key = format!("{key}:{suffix}");
-        held.push((first.acquire(&key, LONG_TTL).await?.0, key));
+        let (token, _) = first.acquire(&key, LONG_TTL).await?;
+        held.push((token, key));
     }
     let released = format!("{prefix}released");
-    first
-        .release_held(&released, &first.acquire(&released, LONG_TTL).await?.0)
-        .await?;
+    let (token, _) = first.acquire(&released, LONG_TTL).await?;
+    first.release_held(&released, &token).await?;
     let expiring = format!("{prefix}expiring");
     first.acquire(&expiring, SHORT_TTL).await?;
     let limit = subject.latest_expiry(SHORT_TTL);
     let listed = loop {
         let is_last = Instant::now() > limit;
-        let listed = list(&*second.0, &prefix).await?.unwrap_or_default();
+        let listed = list(&*second.store, &prefix).await?.unwrap_or_default();
         if listed.iter().all(|(key, _)| *key != expiring) {
             break listed;
         }
@@ -169,14 +171,14 @@ pub(super) async fn list_returns_the_held_locks_with_the_prefix(subject: &Subjec
 
 pub(super) async fn list_returns_each_lock_once(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key, .. } = subject;
-    if list(&*second.0, key).await?.is_none() {
+    if list(&*second.store, key).await?.is_none() {
         return Ok(());
     }
     let keys: Vec<_> = (0..LISTED_LOCKS).map(|number| format!("{key}:{number:03}")).collect();
     for keys in keys.chunks(20) {
         try_join_all(keys.iter().map(|key| first.acquire(key, LONG_TTL))).await?;
     }
-    let listed = list(&*second.0, key).await?.unwrap_or_default();
+    let listed = list(&*second.store, key).await?.unwrap_or_default();
     let message = format!(
         "the pages of `list` have {} entries for {LISTED_LOCKS} locks; check the cursor",
         listed.len()
@@ -189,7 +191,7 @@ pub(super) async fn list_returns_each_lock_once(subject: &Subject<impl LockStore
 }
 
 pub(super) async fn now_is_the_time(subject: &Subject<impl LockStore>) -> Verdict {
-    let Some(earlier) = request("now", async { if_supported(subject.first.0.now().await) }).await? else {
+    let Some(earlier) = request("now", async { if_supported(subject.first.store.now().await) }).await? else {
         return Ok(());
     };
     let offset = SystemTime::now()
@@ -200,7 +202,7 @@ pub(super) async fn now_is_the_time(subject: &Subject<impl LockStore>) -> Verdic
     // A clock may have whole seconds.
     sleep(Duration::from_secs(2)).await;
     ensure(
-        request("now", subject.second.0.now()).await? > earlier,
+        request("now", subject.second.store.now()).await? > earlier,
         "`now` did not advance in two seconds",
     )
 }

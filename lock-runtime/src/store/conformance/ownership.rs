@@ -53,7 +53,8 @@ pub(super) async fn acquire_can_be_repeated(subject: &Subject<impl LockStore>) -
 
 pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> Verdict {
     let long = "k".repeat(980);
-    let (long_a, long_b) = (format!("{long}a"), format!("{long}b"));
+    let long_a = format!("{long}a");
+    let long_b = format!("{long}b");
     let suffixes = [
         "", ":a", ":A", ":a ", "-a", ".a", "/a", ":a/b", ":%", ":*", ":'", ":\n", ":ä", ":🔒", &long_a, &long_b,
     ];
@@ -62,7 +63,9 @@ pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> V
         // Use one token for all keys, as a call with several keys does.
         let token = held.first().map_or_else(new_token, |(_, token)| String::clone(token));
         let key = format!("{}{suffix}", subject.key);
-        let (other, length, end) = (new_token(), key.len(), &suffix[suffix.len().saturating_sub(8)..]);
+        let other = new_token();
+        let length = key.len();
+        let end = &suffix[suffix.len().saturating_sub(8)..];
         let reply = subject.second.try_acquire(&key, &other, LONG_TTL).await;
         let fence = reply.map_err(|reason| format!("for a key of {length} bytes that ends in {end:?}, {reason}"))?;
         let message = format!(
@@ -135,7 +138,8 @@ pub(super) async fn renew_does_not_revive_a_released_lock(subject: &Subject<impl
         let message = "`renew` acquired a free lock; it must only extend a held lock, so make the token check and the \
             write one atomic operation";
         ensure(fence.is_some(), message)?;
-        let (renew, release) = (second.renew(key, &token, LONG_TTL), second.release_held(key, &token));
+        let renew = second.renew(key, &token, LONG_TTL);
+        let release = second.release_held(key, &token);
         if round == 0 || round == 9 {
             release.await?;
             expect(renew.await?, Ownership::Missing, "`renew` of a released lock")?;

@@ -48,9 +48,12 @@ async fn overtake_with_next_holder(subject: &Subject<impl LockStore>, late: Late
     let Subject { first, second, .. } = subject;
     // The number of awaits varies between calls, so stop only after three calls in a row have
     // finished before their pause.
-    let (mut held, mut awaits, mut misses) = (Vec::new(), 0, 0);
+    let mut held = Vec::new();
+    let mut awaits = 0;
+    let mut misses = 0;
     while awaits < MAX_PAUSES && misses < 3 {
-        let (key, next) = (format!("{}-{}", subject.key, fastrand::u64(..)), new_token());
+        let key = format!("{}-{}", subject.key, fastrand::u64(..));
+        let next = new_token();
         let (former, _) = second.acquire(&key, LONG_TTL).await?;
         let call = async {
             match late {
@@ -63,12 +66,15 @@ async fn overtake_with_next_holder(subject: &Subject<impl LockStore>, late: Late
             second.try_acquire(&key, &next, LONG_TTL).await
         };
         let (was_paused, taken) = overtake(call, awaits + 1, PATIENCE, take_over).await;
-        (awaits, misses) = if was_paused {
-            (awaits + 1, 0)
+        if was_paused {
+            awaits += 1;
+            misses = 0;
         } else {
-            (awaits, misses + 1)
-        };
-        held.extend(matches!(taken, Ok(Some(_))).then_some((key, next)));
+            misses += 1;
+        }
+        if matches!(taken, Ok(Some(_))) {
+            held.push((key, next));
+        }
     }
     Ok(held)
 }
@@ -87,7 +93,8 @@ pub(super) async fn a_late_renew_does_not_undo_a_later_one(subject: &Subject<imp
     let Subject { first, second, .. } = subject;
     let ttl = subject.min_ttl.max(DELAY * 2);
     let case = async |awaits| {
-        let (key, token) = (format!("{}-{awaits}", subject.key), new_token());
+        let key = format!("{}-{awaits}", subject.key);
+        let token = new_token();
         if !matches!(second.try_acquire(&key, &token, ttl).await, Ok(Some(_))) {
             return Ok(());
         }
@@ -120,11 +127,18 @@ async fn overtake<T>(
     patience: Duration,
     other: impl Future<Output = T>,
 ) -> (bool, T) {
-    let (mut call, mut other) = (pin!(maybe_done(call)), pin!(other));
+    let mut call = pin!(maybe_done(call));
+    let mut other = pin!(other);
     let was_paused = poll_until_woken(call.as_mut(), awaits).await;
     let output = match timeout(patience, other.as_mut()).await {
-        Ok(output) => tokio::join!(call, std::future::ready(output)).1,
-        Err(_) => tokio::join!(call, other).1,
+        Ok(output) => {
+            call.await;
+            output
+        }
+        Err(_) => {
+            let ((), output) = tokio::join!(call, other);
+            output
+        }
     };
     (was_paused, output)
 }

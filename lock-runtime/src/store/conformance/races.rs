@@ -37,7 +37,8 @@ async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late
     for _ in (0..MAX_ROUNDS).take_while(|_| Instant::now() < end) {
         let sent = Instant::now();
         let (former, _) = first.acquire(key, LONG_TTL).await?;
-        let (round_trip, token) = (sent.elapsed(), new_token());
+        let round_trip = sent.elapsed();
+        let token = new_token();
         let stagger = || sleep(round_trip.mul_f64(fastrand::f64() * 2.0));
         let late_request = async |_| {
             stagger().await;
@@ -71,15 +72,19 @@ async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late
 }
 
 pub(super) async fn fencing_tokens_follow_the_order_of_holders(subject: &Subject<impl LockStore>) -> Verdict {
-    let (key, last, end) = (&subject.key, Mutex::new(None), Instant::now() + DURATION);
+    let key = &subject.key;
+    let last = Mutex::new(None);
+    let end = Instant::now() + DURATION;
     let contend = async |number| {
         let client = subject.client(number);
         for _ in (0..MAX_ROUNDS).take_while(|_| Instant::now() < end) {
-            let (token, sent) = (new_token(), Instant::now());
+            let token = new_token();
+            let sent = Instant::now();
             if let Some(fence) = client.try_acquire(key, &token, LONG_TTL).await? {
                 let earlier = last.lock().replace(fence);
-                let after = "a release under contention";
-                earlier.map_or(Ok(()), |earlier| ensure_larger(earlier, fence, after))?;
+                if let Some(earlier) = earlier {
+                    ensure_larger(earlier, fence, "a release under contention")?;
+                }
                 client.release_held(key, &token).await?;
             }
             sleep(sent.elapsed().mul_f64(fastrand::f64())).await;

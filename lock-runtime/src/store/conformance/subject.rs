@@ -39,8 +39,8 @@ pub(super) struct Subject<S> {
 impl<S: LockStore> Subject<S> {
     pub(super) fn new([first, second]: [Arc<S>; 2], min_ttl: Duration) -> Self {
         Self {
-            first: Client(first),
-            second: Client(second),
+            first: Client { store: first },
+            second: Client { store: second },
             key: format!("conformance-{}", Uuid::new_v4().simple()),
             min_ttl,
         }
@@ -60,7 +60,10 @@ impl<S: LockStore> Subject<S> {
     pub(super) async fn race(&self, key: &str) -> Verdict<Option<(String, Fence)>> {
         let mut racers = JoinSet::new();
         for number in 0..RACERS {
-            let (client, key) = (Client(Arc::clone(&self.client(number).0)), key.to_owned());
+            let client = Client {
+                store: Arc::clone(&self.client(number).store),
+            };
+            let key = key.to_owned();
             racers.spawn(async move {
                 let token = new_token();
                 let fence = client.try_acquire(&key, &token, LONG_TTL).await?;
@@ -88,7 +91,8 @@ impl<S: LockStore> Subject<S> {
 
     /// Like `take_over`. If the lock does not expire, the violation ends with `hint`.
     pub(super) async fn take_over_with_hint(&self, key: &str, ttl: Duration, hint: &str) -> Verdict<(String, Fence)> {
-        let (token, limit) = (new_token(), self.latest_expiry(ttl));
+        let token = new_token();
+        let limit = self.latest_expiry(ttl);
         loop {
             let is_last = Instant::now() > limit;
             if let Some(fence) = self.second.try_acquire(key, &token, LONG_TTL).await? {
@@ -105,26 +109,28 @@ pub(super) fn not_expired(ttl: Duration, hint: &str) -> String {
 }
 
 /// Wraps a store, so that an error or a timeout fails the test.
-pub(super) struct Client<S>(pub(super) Arc<S>);
+pub(super) struct Client<S> {
+    pub(super) store: Arc<S>,
+}
 
 impl<S: LockStore> Client<S> {
     pub(super) async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Verdict<Option<Fence>> {
-        let mut reply = request("try_acquire", self.0.try_acquire(key, token, ttl)).await;
+        let mut reply = request("try_acquire", self.store.try_acquire(key, token, ttl)).await;
         // Retry, because on a busy machine a short ttl may expire in the middle of the call.
         for _ in 0..3 {
             if reply.is_err() && ttl < LONG_TTL {
-                reply = request("try_acquire", self.0.try_acquire(key, token, ttl)).await;
+                reply = request("try_acquire", self.store.try_acquire(key, token, ttl)).await;
             }
         }
         reply
     }
 
     pub(super) async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Verdict<Ownership> {
-        request("renew", self.0.renew(key, token, ttl)).await
+        request("renew", self.store.renew(key, token, ttl)).await
     }
 
     pub(super) async fn release(&self, key: &str, token: &str) -> Verdict<Ownership> {
-        request("release", self.0.release(key, token)).await
+        request("release", self.store.release(key, token)).await
     }
 
     /// Acquires a lock that must be free, with a new token.
@@ -160,7 +166,7 @@ pub(super) fn new_token() -> String {
 }
 
 pub(super) fn ensure(condition: bool, message: &str) -> Verdict {
-    condition.then_some(()).ok_or_else(|| message.to_owned())
+    if condition { Ok(()) } else { Err(message.to_owned()) }
 }
 
 pub(super) fn expect(found: Ownership, expected: Ownership, call: &str) -> Verdict {

@@ -11,17 +11,18 @@ use crate::store::LockStore;
 
 impl<S: LockStore> Client<S> {
     async fn get(&self, key: &str) -> Verdict<Option<String>> {
-        request("get", self.0.get(key)).await
+        request("get", self.store.get(key)).await
     }
 
     async fn set(&self, key: &str, old: Option<&str>, new: Option<(&str, Duration)>) -> Verdict<bool> {
-        request("compare_and_set", self.0.compare_and_set(key, old, new)).await
+        request("compare_and_set", self.store.compare_and_set(key, old, new)).await
     }
 }
 
 impl<S: LockStore> Subject<S> {
     async fn has_values(&self) -> Verdict<bool> {
-        let (store, key) = (&self.first.0, &self.key);
+        let store = &self.first.store;
+        let key = &self.key;
         let get = request("get", async { if_supported(store.get(key).await) }).await?;
         let delete = async { if_supported(store.compare_and_set(key, Some("other"), None).await) };
         let set = request("compare_and_set", delete).await?;
@@ -125,7 +126,7 @@ pub(super) async fn values_and_locks_are_separate(subject: &Subject<impl LockSto
     }
     subject.replace(key, None, Some("a")).await?;
     ensure(
-        list(&*first.0, key).await?.is_none_or(|locks| locks.is_empty()),
+        list(&*first.store, key).await?.is_none_or(|locks| locks.is_empty()),
         "`list` returned a value as a lock",
     )?;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
@@ -145,7 +146,8 @@ pub(super) async fn a_value_expires_after_its_ttl(subject: &Subject<impl LockSto
     }
     subject.replace(key, None, Some("long")).await?;
     // A store that rounds down to whole seconds loses almost half of this ttl.
-    let (ttl, sent) = (Duration::from_millis(1_950), Instant::now());
+    let ttl = Duration::from_millis(1_950);
+    let sent = Instant::now();
     first.set(key, Some("long"), Some(("short", ttl))).await?;
     let limit = subject.latest_expiry(ttl);
     loop {
