@@ -180,14 +180,15 @@ impl LongHold {
     /// ` [leader ttl_ms=30000]`. Returns `None` for an ordinary call.
     #[inline]
     pub(crate) fn label(self) -> Option<Arc<String>> {
-        (self.is_leader || self.is_tick || self.hold_at_least.is_some()).then(|| {
-            let leader = if self.is_leader { "leader " } else { "" };
-            let tick = if self.is_tick { "tick " } else { "" };
-            let hold_at_least = self
-                .hold_at_least
-                .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time)));
-            format!(" [{leader}{tick}{hold_at_least}ttl_ms={}]", millis(self.ttl)).into()
-        })
+        if !self.is_leader && !self.is_tick && self.hold_at_least.is_none() {
+            return None;
+        }
+        let leader = if self.is_leader { "leader " } else { "" };
+        let tick = if self.is_tick { "tick " } else { "" };
+        let hold_at_least = self
+            .hold_at_least
+            .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time)));
+        Some(format!(" [{leader}{tick}{hold_at_least}ttl_ms={}]", millis(self.ttl)).into())
     }
 
     /// Parses a field such as `shop::project [leader ttl_ms=30000]` into the function name and the
@@ -232,7 +233,8 @@ impl<'a> ValueParts<'a> {
             };
         };
         let mut parts = label.split('\t');
-        let (owner, function) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let owner = parts.next().unwrap_or_default();
+        let function = parts.next().unwrap_or_default();
         let (function, long_hold) = LongHold::split(function).unwrap_or((function, LongHold::default()));
         let millis = parts.next().and_then(|since| since.parse().ok());
         Self {
@@ -257,9 +259,10 @@ pub(crate) fn is_shared(value: &[u8]) -> bool {
 /// Returns the `permits` option that is stored in a lock's value, or `None` if the lock is not a
 /// semaphore.
 pub(crate) fn permits_of(value: &str) -> Option<u32> {
-    is_shared(value.as_bytes())
-        .then(|| value.rsplit('\t').next()?.parse().ok())
-        .flatten()
+    if !is_shared(value.as_bytes()) {
+        return None;
+    }
+    value.rsplit('\t').next()?.parse().ok()
 }
 
 pub(crate) fn token_of(value: &str) -> &str {

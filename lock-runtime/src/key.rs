@@ -331,7 +331,8 @@ mod tests {
 
     #[test]
     fn key_equality_ignores_namespace() {
-        let (mut key, plain) = (Key::from("k"), Key::from("k"));
+        let mut key = Key::from("k");
+        let plain = Key::from("k");
         for (namespace, name) in [("lock:", "lock:k"), ("", "k"), ("é:", "é:k"), ("lock:", "lock:k")] {
             key.set_namespace(namespace);
             assert_eq!((key.name(), key.as_str()), (name, "k"));

@@ -278,7 +278,9 @@ impl CallOptions {
             };
             return Err(LockError::invalid_option(Some(keys.first()), option, reason));
         }
-        (self.on_conflict, self.role, self.permits) = (OnConflict::Skip, Role::Tick, None);
+        self.on_conflict = OnConflict::Skip;
+        self.role = Role::Tick;
+        self.permits = None;
         Ok(self)
     }
 
@@ -456,7 +458,11 @@ impl ResolvedOptions {
         self.is_in_process
             || match self.lease.role {
                 Role::Job => true,
-                Role::Leader => self.backoff.1 >= DEFAULT_BACKOFF.1,
+                Role::Leader => {
+                    let (_, longest) = self.backoff;
+                    let (_, default_longest) = DEFAULT_BACKOFF;
+                    longest >= default_longest
+                }
                 Role::Call | Role::LowerLockOfJob | Role::Tick => false,
             }
     }
@@ -489,16 +495,19 @@ impl ResolvedOptions {
         }
         let mode = options.mode().map_err(|reason| invalid("permits", reason))?;
         let wait = options.wait_limits(default_wait, ttl);
-        let too_long = |option, duration: Option<Duration>| (duration? > MAX_DURATION).then_some(option);
-        let too_long = too_long("wait", wait.holder)
-            .or(too_long("max_hold", options.max_hold))
-            .or(too_long("hold_at_least", options.hold_at_least))
-            .or(too_long("backoff", Some(max)));
-        if let Some(option) = too_long {
-            return Err(invalid(
-                option,
-                "the duration is over 100 years; use a shorter duration",
-            ));
+        let durations = [
+            ("wait", wait.holder),
+            ("max_hold", options.max_hold),
+            ("hold_at_least", options.hold_at_least),
+            ("backoff", Some(max)),
+        ];
+        for (option, duration) in durations {
+            if duration.is_some_and(|duration| duration > MAX_DURATION) {
+                return Err(invalid(
+                    option,
+                    "the duration is over 100 years; use a shorter duration",
+                ));
+            }
         }
         Ok(Self {
             site: options.site,

@@ -75,12 +75,15 @@ impl LockManagerBuilder {
         // cannot be left to the first lock call, which may run on another thread.
         crate::background::thread_exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
-        (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
-        (context.redact_keys, context.hand_off) = (self.redact_keys, self.hand_off);
+        context.default_ttl = self.settings.default_ttl;
+        context.default_wait = self.default_wait;
+        context.redact_keys = self.redact_keys;
+        context.hand_off = self.hand_off;
         if self.redact_keys {
             crate::telemetry::redaction::record_wanted();
         }
-        (context.wait_for_release, context.outage_timeout) = (self.wait_for_release, self.outage_timeout);
+        context.wait_for_release = self.wait_for_release;
+        context.outage_timeout = self.outage_timeout;
         #[cfg(feature = "queue")]
         {
             context.queue = self.queue;
@@ -116,7 +119,8 @@ impl LockManagerBuilder {
     async fn connect_with(self, resolver: Resolver) -> Result<LockManager, LockError> {
         let credentials = self.settings.credentials.clone();
         let manager = self.build(resolver.clone())?;
-        let credentials = credentials.filter(|_| !manager.0.context.capabilities.is_in_process);
+        let is_in_process = manager.0.context.capabilities.is_in_process;
+        let credentials = if is_in_process { None } else { credentials };
         let backend = Arc::clone(&manager.0.context.backend);
         let background = manager.0.background(&Key::from(""))?;
         // Run the check on the background runtime, but log its warnings to the caller's subscriber.
@@ -263,10 +267,8 @@ mod tests {
         let server = crate::backend::redis::test_server::Server::start();
         // The server listens only on a Unix socket.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (url, path) = (
-            format!("redis://{}", listener.local_addr().unwrap()),
-            server.url().replace("unix://", ""),
-        );
+        let url = format!("redis://{}", listener.local_addr().unwrap());
+        let path = server.url().replace("unix://", "");
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut upstream = UnixStream::connect(&path).await.unwrap();

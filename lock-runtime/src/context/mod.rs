@@ -143,7 +143,8 @@ impl ManagerContext {
             hold_at_least: options.lease.hold_at_least,
             ttl: options.lease.ttl,
         };
-        (claim.value.long_hold, claim.value.mode) = (long_hold.label(), options.mode);
+        claim.value.long_hold = long_hold.label();
+        claim.value.mode = options.mode;
         claim
     }
 
@@ -165,7 +166,8 @@ impl ManagerContext {
     ) {
         // Callers should agree on the number of permits, unless a deploy is changing it.
         if let LockMode::Permits(own) = options.mode
-            && let Some(theirs) = permits_of(&holder.value).filter(|theirs| *theirs != own)
+            && let Some(theirs) = permits_of(&holder.value)
+            && theirs != own
             && self.differing_permits.lock().is_due(now)
         {
             telemetry::permits_differ(key, self.redact_keys, own, theirs);

@@ -113,15 +113,20 @@ impl ManagerContext {
             let mut state = outage.state.lock();
             outage.has_failures.store(false, Ordering::Relaxed);
             state.throttle.limit_delay(now);
-            let since = state.since.take();
-            since.filter(|_| std::mem::take(&mut state.is_logged))
+            let Some(since) = state.since.take() else {
+                return;
+            };
+            if !state.is_logged {
+                return;
+            }
+            state.is_logged = false;
+            since
         };
-        if let Some(since) = since {
-            let (lasted_ms, held_leases) = (millis(now.since(since)), self.held_leases.len());
-            // Log the recovery as a warning too, so that a log filter that shows the outage also
-            // shows its end.
-            telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend is available again"));
-        }
+        let lasted_ms = millis(now.since(since));
+        let held_leases = self.held_leases.len();
+        // Log the recovery as a warning too, so that a log filter that shows the outage also shows
+        // its end.
+        telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend is available again"));
     }
 }
 

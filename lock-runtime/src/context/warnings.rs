@@ -57,10 +57,17 @@ pub(crate) enum FunctionWarning {
 
 #[derive(Default)]
 pub(crate) struct Warnings {
-    /// One token bucket per kind, stored as `(time when full again, suppressed warnings)`.
-    buckets: Mutex<HashMap<Warning, (BootInstant, u64)>>,
+    /// One token bucket per kind.
+    buckets: Mutex<HashMap<Warning, Bucket>>,
     /// The earliest time of each function's next warning.
     next_for_function: Mutex<HashMap<(FunctionWarning, &'static str), BootInstant>>,
+}
+
+struct Bucket {
+    /// When the bucket is full again.
+    full_at: BootInstant,
+    /// How many warnings were suppressed since the last one.
+    suppressed: u64,
 }
 
 impl Warnings {
@@ -83,13 +90,16 @@ impl Warnings {
     pub(crate) fn admit(&self, kind: Warning) -> Option<u64> {
         let now = Clock::for_caller().now();
         let mut buckets = self.buckets.lock();
-        let (full_at, suppressed) = buckets.entry(kind).or_insert((now, 0));
-        if full_at.since(now) > INTERVAL * (BURST - 1) {
-            *suppressed += 1;
+        let bucket = buckets.entry(kind).or_insert(Bucket {
+            full_at: now,
+            suppressed: 0,
+        });
+        if bucket.full_at.since(now) > INTERVAL * (BURST - 1) {
+            bucket.suppressed += 1;
             return None;
         }
-        *full_at = now.max(*full_at).plus(INTERVAL);
-        Some(std::mem::take(suppressed))
+        bucket.full_at = now.max(bucket.full_at).plus(INTERVAL);
+        Some(std::mem::take(&mut bucket.suppressed))
     }
 }
 

@@ -40,12 +40,12 @@ pub(super) fn changed_path(written: &Value, read: &Value) -> Option<String> {
         }
         _ => false,
     };
-    (!is_same).then(String::new)
+    if is_same { None } else { Some(String::new()) }
 }
 
-fn changed_entry(written: &(Value, Value), read: &(Value, Value)) -> Option<String> {
-    match changed_path(&written.0, &read.0) {
-        None => changed_path(&written.1, &read.1),
+fn changed_entry((key, value): &(Value, Value), (read_key, read_value): &(Value, Value)) -> Option<String> {
+    match changed_path(key, read_key) {
+        None => changed_path(value, read_value),
         Some(_) => Some(String::new()),
     }
 }
@@ -74,8 +74,11 @@ fn unmatched<'a, T>(
         let mut closest = String::new();
         for (position, (candidate, its_index)) in candidates.iter().enumerate() {
             // Comparing a pair again would double the time for each level of nesting.
-            let known = in_place.get(index).filter(|_| index == *its_index).cloned();
-            let Some(path) = known.unwrap_or_else(|| changed(item, candidate)) else {
+            let difference = match in_place.get(index) {
+                Some(known) if index == *its_index => known.clone(),
+                _ => changed(item, candidate),
+            };
+            let Some(path) = difference else {
                 candidates.remove(position);
                 continue 'items;
             };

@@ -23,7 +23,8 @@ impl std::fmt::Debug for Undecodable {
 }
 
 pub(super) fn undecodable(error: serde_path_to_error::Error<serde_json::Error>) -> EncodingError {
-    let (path, text) = (error.path().clone(), error.inner().to_string());
+    let path = error.path().clone();
+    let text = error.inner().to_string();
     let kinds = [
         "invalid type",
         "invalid value",
@@ -51,7 +52,8 @@ pub(super) fn not_read_back(written: &Value, error: EncodingError) -> EncodingEr
     let Some(Undecodable { reason, path }) = error.downcast_ref() else {
         return error;
     };
-    let (mut shown, mut value) = (String::new(), written);
+    let mut shown = String::new();
+    let mut value = written;
     for segment in path {
         let Some((step, inner)) = follow(value, segment) else {
             break;

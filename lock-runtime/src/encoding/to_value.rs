@@ -131,11 +131,17 @@ impl Compound {
 
     fn into_map(self) -> Result<Value, Error> {
         let kind = if self.has_fields { Value::Struct } else { Value::Map };
-        let (variant, mut parts) = (self.variant, self.into_parts());
-        let entries = std::iter::from_fn(|| Some(Some(parts.next()?).zip(parts.next())));
-        let entries = entries
-            .collect::<Option<_>>()
-            .ok_or_else(|| Error::custom("a `Serialize` implementation wrote a map key without a value"))?;
+        let variant = self.variant;
+        let mut parts = self.into_parts();
+        let mut entries = Vec::new();
+        while let Some(key) = parts.next() {
+            let Some(value) = parts.next() else {
+                return Err(Error::custom(
+                    "a `Serialize` implementation wrote a map key without a value",
+                ));
+            };
+            entries.push((key, value));
+        }
         Ok(in_variant(variant, kind(entries)))
     }
 }

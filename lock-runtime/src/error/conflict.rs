@@ -27,7 +27,9 @@ impl ConflictCause {
             .take(MAX_NAMED_KEYS)
             .map(|key| format!("`{key}`"))
             .collect();
-        held.extend((self.held.len() > MAX_NAMED_KEYS).then(|| "…".to_owned()));
+        if self.held.len() > MAX_NAMED_KEYS {
+            held.push("…".to_owned());
+        }
         let held = held.join(", ");
         if self.is_deadlock {
             return format!(

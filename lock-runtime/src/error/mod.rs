@@ -468,18 +468,28 @@ impl LockError {
     ) -> Self {
         let cause = source.as_ref().map(ToString::to_string).unwrap_or_default();
         let reason = reason.into().replace(&format!(" ({cause})"), "");
-        let source = source.filter(|_| !reason.contains(&cause)).map(Source::from);
+        let source = if reason.contains(&cause) {
+            None
+        } else {
+            source.map(Source::from)
+        };
         Self::Unavailable { key, reason, source }
     }
 
     pub(crate) fn unsupported(key: Option<&Key>, option: &'static str, backends: &'static str) -> Self {
-        let (key, option, backends) = (key.cloned(), Private(option), Private(backends));
-        Self::Unsupported { key, option, backends }
+        Self::Unsupported {
+            key: key.cloned(),
+            option: Private(option),
+            backends: Private(backends),
+        }
     }
 
     pub(crate) fn invalid_option(key: Option<&Key>, option: &'static str, reason: impl Into<String>) -> Self {
-        let (key, reason) = (key.cloned(), reason.into());
-        Self::InvalidOption { key, option, reason }
+        Self::InvalidOption {
+            key: key.cloned(),
+            option,
+            reason: reason.into(),
+        }
     }
 
     /// Returns true if another caller holds the lock. A later call may succeed.

@@ -83,7 +83,8 @@ impl Telemetry {
         let Some(subscriber) = &self.subscriber else {
             return Self::DISABLED;
         };
-        let (waited_ms, redact) = (millis(waited()), subscriber.redact);
+        let waited_ms = millis(waited());
+        let redact = subscriber.redact;
         let open = || {
             let span = span(subscriber, waited_ms);
             span.in_scope(|| debug!(key = %shown(key, redact), fence = fence.get(), waited_ms, "lock acquired"));
@@ -189,7 +190,10 @@ impl Telemetry {
 
     pub(crate) fn blocked_by_tie(&self, key: &Key, tie: &OpenTie) {
         self.emit(|subscriber| {
-            let (pid, owner, function, overdue_ms) = (tie.pid, tie.owner(), tie.function(), millis(tie.overdue));
+            let pid = tie.pid;
+            let owner = tie.owner();
+            let function = tie.function();
+            let overdue_ms = millis(tie.overdue);
             warn!(
                 key = %subscriber.shown(key), pid, owner, function, overdue_ms,
                 "this call is blocked by an open tied transaction that outlived its lease; if the calling code opened \

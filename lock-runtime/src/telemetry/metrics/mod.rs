@@ -220,7 +220,8 @@ mod recorded {
         }
 
         pub(crate) fn granted(self) -> HoldMetrics {
-            let (series, active) = (self.0, self.0.active.gauge());
+            let series = self.0;
+            let active = series.active.gauge();
             active.increment(1.0);
             HoldMetrics { series, active }
         }
