@@ -146,16 +146,19 @@ pub async fn schedule(locks: &LockManager, key: Key) -> Result<Option<Schedule>,
     let deadline = Deadline::after(&locks.0.background(&key)?, INSPECT_TIMEOUT);
     let read = async |name: &str| Records::read(&**store, name, &deadline).await;
     let records = locks.request(key.clone(), read).await?;
-    let (Some(definition), success, attempt) = (records.definition, records.success, records.attempt) else {
+    let Some(definition) = records.definition else {
         return Ok(None);
     };
+    let success = records.success;
+    let attempt = records.attempt;
     let is_running = attempt.state == AttemptState::Running && locks.inspect(key).await?.is_some();
     let is_late = Ticks::parse(&definition.text).is_some_and(|ticks| {
         let done_ms = definition
             .number
             .max(success.as_ref().map_or(0, |success| success.number));
         let (_, due_ms) = ticks.around(done_ms.min(records.now_ms));
-        ticks.around(due_ms).1 <= records.now_ms || (!is_running && due_ms + 60_000 < records.now_ms)
+        let (_, next_ms) = ticks.around(due_ms);
+        next_ms <= records.now_ms || (!is_running && due_ms + 60_000 < records.now_ms)
     });
     Ok(Some(Schedule {
         definition: definition.text,
@@ -164,11 +167,19 @@ pub async fn schedule(locks: &LockManager, key: Key) -> Result<Option<Schedule>,
             finished: system_time(success.written_ms).unwrap_or(UNIX_EPOCH),
             owner: success.text,
         }),
-        tick: system_time(attempt.tick_ms).filter(|_| attempt.tick_ms > 0),
+        tick: if attempt.tick_ms > 0 {
+            system_time(attempt.tick_ms)
+        } else {
+            None
+        },
         attempts: attempt.count,
         is_running,
         is_late,
-        error: Some(attempt.error).filter(|error| !error.is_empty()),
+        error: if attempt.error.is_empty() {
+            None
+        } else {
+            Some(attempt.error)
+        },
     }))
 }
 
