@@ -88,6 +88,10 @@ enum Place {
 }
 
 impl Batch {
+    pub(super) fn operations(&self) -> usize {
+        self.senders.len()
+    }
+
     pub(super) fn admits(&self, operation: Operation<'_>) -> bool {
         match operation {
             _ if self.senders.len() == MAX_OPERATIONS => false,
@@ -101,6 +105,7 @@ impl Batch {
 
     /// Adds an operation that the batch [`admits`](Self::admits).
     pub(super) fn push(&mut self, operation: Operation<'_>, sender: ReplySender) {
+        debug_assert!(self.admits(operation), "a batch takes only operations that it admits");
         let first = self.commands.count;
         let place = match operation {
             Operation::SetNx {
@@ -139,6 +144,7 @@ impl Batch {
             }
             Operation::Commands(commands) => {
                 let count = commands.len();
+                debug_assert!(count > 0, "an operation without a command would never get a reply");
                 for command in commands {
                     command.write_packed_command(&mut self.commands.bytes);
                 }
@@ -206,6 +212,7 @@ impl PendingReplies {
 
     /// `replies` has one reply for each command.
     pub(super) fn deliver(self, replies: &mut [Value], latency: Duration) {
+        debug_assert_eq!(replies.len(), self.count, "a batch gets one reply for each command");
         let (merged, replies) = replies.split_at_mut(usize::from(self.has_merged_call));
         for id in replies.iter_mut().skip(self.first_id) {
             reply::id_to_number(id);

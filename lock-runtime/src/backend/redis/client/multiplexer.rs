@@ -200,6 +200,10 @@ impl Shared {
             ready!(socket.poll_drain(context, &mut written))?;
             if let Ok(queue) = &mut *self.queue.lock() {
                 self.finish_batch(queue);
+                debug_assert!(
+                    socket.output.bytes.is_empty() && socket.output.written.is_empty(),
+                    "the socket takes new requests only after it has written all earlier ones"
+                );
                 std::mem::swap(&mut queue.output, &mut socket.output);
             }
             socket.poll_drain(context, &mut written)
@@ -322,6 +326,10 @@ impl Driver {
         let queue = queue.as_mut().ok()?;
         let oldest = queue.pending.pop_front()?;
         queue.operations -= oldest.replies.operations();
+        debug_assert!(
+            !queue.pending.is_empty() || queue.operations == queue.batch.operations(),
+            "without a pending batch, only the unfinished one has operations"
+        );
         Some(oldest)
     }
 }
