@@ -112,6 +112,10 @@ impl<T: Clone> Timer<T> {
         state.entry(key)?;
         let entry = state.entries.try_remove(key.index)?;
         state.times.remove(&(entry.at, key));
+        debug_assert!(
+            state.times.len() <= state.entries.len(),
+            "a removed entry leaves no scheduled time"
+        );
         if state.entries.is_empty() && state.entries.capacity() > KEPT_CAPACITY {
             state.entries = Slab::new();
         }
@@ -139,7 +143,12 @@ impl<T: Clone> Timer<T> {
             && at <= now
         {
             state.times.pop_first();
-            if let Some(entry) = state.entry(key) {
+            let entry = state.entry(key);
+            debug_assert!(
+                entry.as_ref().is_some_and(|entry| entry.at == at),
+                "each scheduled time belongs to an entry that is due then"
+            );
+            if let Some(entry) = entry {
                 entry.at = BootInstant::NEVER;
                 due.push(entry.value.clone());
             }
@@ -200,6 +209,10 @@ impl<T> TimerState<T> {
         if at != BootInstant::NEVER {
             self.times.insert((at, key));
         }
+        debug_assert!(
+            self.times.len() <= self.entries.len(),
+            "an entry has at most one scheduled time"
+        );
         self.entry(key)
     }
 
