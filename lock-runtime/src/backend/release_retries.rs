@@ -202,6 +202,10 @@ impl ReleaseRetries {
         resend_for: Duration,
         send: impl SendRelease,
     ) {
+        debug_assert!(
+            resend_for.is_zero() || after == AfterRelease::Nothing,
+            "a release that undoes a late acquire must free the lock"
+        );
         let retries = self.clone();
         let background = Arc::clone(runtime);
         // This guard delays the calling thread's exit until the release has been tried once.
@@ -245,6 +249,10 @@ impl ReleaseRetries {
                 if !has_reply && !resend_for.is_zero() && now.since(sent) >= RESULT_TIMEOUT {
                     deadline = deadline.max(now.plus(LATE_REQUEST_PERIOD).min(started.plus(MAX_HANG)));
                 }
+                debug_assert!(
+                    deadline <= started.plus(ttl.max(MAX_HANG)),
+                    "retries end with the ttl, or with the longest hang"
+                );
                 if is_last || now >= deadline {
                     return;
                 }
