@@ -51,14 +51,12 @@ impl Acquirer {
 
     /// Releases the lock or queue position that the server may still store for an ended call.
     pub(super) fn give_up(&self, waiter: &Waiter) {
-        if let Some(claim) = waiter.claim.stored() {
+        let claim = waiter.claim.get();
+        if waiter.claim.is_stored() {
             release::give_up(&self.active_leases, claim.clone(), waiter.options.lease.ttl);
         } else if !waiter.claim.is_idle() {
             // The backend releases a cancelled request, but this thread's next call may come first.
-            self.context()
-                .capabilities
-                .releases
-                .record_released(waiter.claim.get().value.token);
+            self.context().capabilities.releases.record_released(claim.value.token);
         }
     }
 

@@ -203,7 +203,7 @@ impl<'a> AcquireCall<'a> {
             Some(Status {
                 handed_off: waiter.claim.take_hand_off(),
                 is_woken: waiter.is_woken,
-                polls: queue.is_none_or(|queue| queue.first() == Some(self.id)) || waiter.claim.stored().is_some(),
+                polls: queue.is_none_or(|queue| queue.first() == Some(self.id)) || waiter.claim.is_stored(),
                 last_reply: queue.map(|queue| queue.last_reply.clone()),
             })
         })
@@ -359,9 +359,12 @@ impl<'a> AcquireCall<'a> {
             if let Some(grant) = waiter.claim.take_hand_off() {
                 return Some(Start::HandedOff(grant));
             }
-            let wants_position = is_contended && (is_first || waiter.claim.stored().is_some());
+            let wants_position = is_contended && (is_first || waiter.claim.is_stored());
+            if is_contended {
+                waiter.claim.mark_contended();
+            }
             Some(Start::Send(Outgoing {
-                claim: waiter.claim.begin_request(is_contended),
+                claim: waiter.claim.begin_request(),
                 waited: if is_contended {
                     waiter.waited(now)
                 } else {

@@ -1,4 +1,23 @@
 //! [`WaiterClaim`]: who must release a waiting call's claim.
+//!
+//! ```text
+//!           begin_request,                  record_sent
+//!           if contended    ┌─────────┐                   ┌──────┐  record_stored  ┌────────┐
+//!        ┌─────────────────►│ Spawned ├──────────────────►│ Sent ├────────────────►│ Stored │
+//!        │                  └────┬────┘                   └──────┘                 └────────┘
+//!    ┌───┴──┐  begin_request     │                           ▲                        ▲  ▲
+//!    │ Idle ├────────────────────│───────────────────────────┘                        │  │
+//!    └─┬──┬─┘                    ▼ become_successor                                   │  │
+//!      │  │ become_successor ┌───────────┐  withdraw_as_successor                     │  │
+//!      │  └─────────────────►│ Successor ├────────────────────────────────────────────┘  │
+//!      │                     └───────────┘                                               │
+//!      │    accept_hand_off  ┌───────────┐  take_hand_off                                │
+//!      └────────────────────►│ HandedOff ├───────────────────────────────────────────────┘
+//!                            └───────────┘
+//! ```
+//!
+//! A claim never goes back, and its further requests leave it `Stored` or `Successor`. After a
+//! reply, the call can `replace` it with a new claim, which is `Idle`.
 
 use std::sync::{Arc, Weak};
 
@@ -16,33 +35,33 @@ use crate::backend::Claim;
 /// cancelled request may have locked, and `request.rs` releases what a reply has come too late for.
 pub(super) struct WaiterClaim {
     claim: Claim,
-    is_stored: bool,
-    request: RequestState,
-    /// What `Successor::waiter` points to. It is cleared before the claim is released, so that a
-    /// release that is still on its way adds no position for it.
-    as_successor: Option<Arc<()>>,
-    /// A lease that a hand-off has delivered, and that the call has not taken yet.
-    handed_off: Option<Box<Grant>>,
+    state: State,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RequestState {
+enum State {
     /// The call has made no request with this claim.
-    None,
-    /// The request is for a contended lock, and waits for the background thread.
+    Idle,
+    /// The first request is for a contended lock, and waits for the background thread.
     Spawned,
-    /// The request has begun. After the reply, the claim is stored or replaced.
+    /// The first request has begun. After the reply, the claim is stored or replaced.
     Sent,
+    /// The server may have a lock or a position for the claim.
+    Stored,
+    /// Stored, because a release adds a position for the claim.
+    Successor {
+        /// What `Successor::waiter` points to. It is dropped before the claim is released, so that
+        /// a release that is still on its way adds no position for it.
+        _is_waiting: Arc<()>,
+    },
+    /// Stored, because a hand-off has delivered this lease. The call has not taken it yet.
+    HandedOff(Box<Grant>),
 }
 
 impl WaiterClaim {
     pub(super) fn new(claim: Claim) -> Self {
         Self {
             claim,
-            is_stored: false,
-            request: RequestState::None,
-            as_successor: None,
-            handed_off: None,
+            state: State::Idle,
         }
     }
 
@@ -50,44 +69,72 @@ impl WaiterClaim {
         &self.claim
     }
 
-    /// Returns the claim if it is stored.
-    pub(super) fn stored(&self) -> Option<&Claim> {
-        self.is_stored.then_some(&self.claim)
+    pub(super) fn is_stored(&self) -> bool {
+        match self.state {
+            State::Idle | State::Spawned | State::Sent => false,
+            State::Stored | State::Successor { .. } | State::HandedOff(_) => true,
+        }
     }
 
     /// Returns true if the claim is not stored, and no request is in flight.
     pub(super) fn is_idle(&self) -> bool {
-        !self.is_stored && self.request == RequestState::None
+        matches!(self.state, State::Idle)
     }
 
-    /// Returns the claim to send. `is_contended` says that others want the lock too.
-    pub(super) fn begin_request(&mut self, is_contended: bool) -> Claim {
-        self.claim.is_contended |= is_contended;
-        self.request = if self.claim.is_contended {
-            RequestState::Spawned
-        } else {
-            RequestState::Sent
-        };
+    /// Records that others want the lock too.
+    pub(super) fn mark_contended(&mut self) {
+        self.claim.is_contended = true;
+    }
+
+    /// Returns the claim to send.
+    pub(super) fn begin_request(&mut self) -> Claim {
+        debug_assert!(
+            matches!(self.state, State::Idle | State::Stored | State::Successor { .. }),
+            "a claim is sent again only if it is stored, and not past a hand-off"
+        );
+        if self.is_idle() {
+            self.state = if self.claim.is_contended {
+                State::Spawned
+            } else {
+                State::Sent
+            };
+        }
         self.claim.value.stamp();
         self.claim.clone()
     }
 
     /// Called when a spawned request begins.
     pub(super) fn record_sent(&mut self) {
-        self.request = RequestState::Sent;
+        debug_assert!(
+            matches!(self.state, State::Spawned | State::Stored | State::Successor { .. }),
+            "only a spawned request begins later"
+        );
+        if let State::Spawned = self.state {
+            self.state = State::Sent;
+        }
     }
 
     /// Called when the reply says that the claim is stored.
     pub(super) fn record_stored(&mut self) {
-        self.is_stored = true;
+        debug_assert!(
+            matches!(self.state, State::Sent | State::Stored | State::Successor { .. }),
+            "a reply belongs to a request with the waiter's current claim"
+        );
+        if let State::Sent = self.state {
+            self.state = State::Stored;
+        }
     }
 
     /// Ends a request, and continues with a new claim, so that a late release of the old one cannot
     /// end the call's future lease. Returns the old claim if it is stored.
     #[must_use = "a stored claim must be released"]
     pub(super) fn replace(&mut self, new: Claim) -> Option<Claim> {
+        debug_assert!(
+            matches!(self.state, State::Sent | State::Stored | State::Successor { .. }),
+            "a claim is replaced only after a reply"
+        );
         let old = std::mem::replace(self, Self::new(new));
-        old.is_stored.then_some(old.claim)
+        if old.is_stored() { Some(old.claim) } else { None }
     }
 
     /// Lets a release add the claim to the server's wait queue. Returns `None` if the server may
@@ -96,27 +143,42 @@ impl WaiterClaim {
     /// A request that is only spawned does not count. It follows the release, so a newer call could
     /// otherwise get in between.
     pub(super) fn become_successor(&mut self) -> Option<Weak<()>> {
-        if self.is_stored || self.request == RequestState::Sent {
+        if !matches!(self.state, State::Idle | State::Spawned) {
             return None;
         }
-        self.is_stored = true;
-        Some(Arc::downgrade(self.as_successor.insert(Arc::new(()))))
+        let is_waiting = Arc::new(());
+        let for_release = Arc::downgrade(&is_waiting);
+        self.state = State::Successor {
+            _is_waiting: is_waiting,
+        };
+        Some(for_release)
     }
 
     /// Called when the waiter is removed.
     pub(super) fn withdraw_as_successor(&mut self) {
-        self.as_successor = None;
+        if let State::Successor { .. } = self.state {
+            self.state = State::Stored;
+        }
     }
 
-    /// Adopts the claim of a lease that is handed off. The waiter must be idle.
+    /// Adopts the claim of a lease that is handed off.
     pub(super) fn accept_hand_off(&mut self, grant: Grant) {
+        debug_assert!(
+            self.is_idle(),
+            "nobody would release the claim that a hand-off replaces"
+        );
         self.claim = grant.lease.claim.clone();
-        self.is_stored = true;
-        self.handed_off = Some(Box::new(grant));
+        self.state = State::HandedOff(Box::new(grant));
     }
 
     /// Returns the lease of a hand-off. Its claim stays stored until the waiter is removed.
     pub(super) fn take_hand_off(&mut self) -> Option<Box<Grant>> {
-        self.handed_off.take()
+        match std::mem::replace(&mut self.state, State::Stored) {
+            State::HandedOff(grant) => Some(grant),
+            other => {
+                self.state = other;
+                None
+            }
+        }
     }
 }
