@@ -6,11 +6,12 @@ use super::circuit_breaker::CircuitBreaker;
 use super::deadlock::DeadlockDetector;
 #[cfg(feature = "once")]
 use super::large_results::LargeResults;
-use super::wait_queues::{CallId, Queues, WaitQueues, Waiter};
+use super::queue::CallId;
+use super::wait_queues::WaitQueues;
+use super::waiter::Waiter;
 use crate::background::clock::Clock;
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::ManagerContext;
-use crate::key::Keys;
 use crate::lease::active_leases::ActiveLeases;
 use crate::lease::release;
 
@@ -61,10 +62,8 @@ impl Acquirer {
     }
 
     /// Returns the index of the key in whose queue the call waits.
-    pub(super) fn queue_key(&self, call: CallId, keys: &Keys) -> Option<usize> {
-        let name_of_queue = |queues: &mut Queues| queues.waiters.get(&call)?.queue_name().cloned();
-        let name = self.queues.with(name_of_queue)?;
-        keys.all().iter().position(|key| key.name() == &*name.lock)
+    pub(super) fn queue_key(&self, call: CallId) -> Option<usize> {
+        self.queues.with(|queues| queues.waiters.get(&call)?.queue_key())
     }
 
     pub(super) fn context(&self) -> &Arc<ManagerContext> {

@@ -15,9 +15,11 @@ use super::grant::{Grant, MAX_FENCES, Timing};
 use super::own_releases::OwnReleases;
 use super::polls::{MAX_POLL_INTERVAL, Polls};
 use super::position::Position;
+use super::queue::{CallId, LastReply, QueueName};
 use super::request::Request;
 use super::time_limits::{AfterFailure, TimeLimits};
-use super::wait_queues::{CallId, LastReply, QueueName, Queues, Waiter};
+use super::wait_queues::Queues;
+use super::waiter::Waiter;
 use super::waiter_claim::WaiterClaim;
 use crate::backend::{
     AcquireRequest, Acquired, BackendError, BackendErrorKind, BackendResult, BoxFuture, Claim, Notification,
@@ -136,11 +138,12 @@ impl<'a> AcquireCall<'a> {
             claim: WaiterClaim::new(self.new_claim()),
             options: *self.options,
             arrived: now,
-            queue: None,
+            entry: None,
             has_skipped_queue: false,
             is_woken: false,
             changed: Arc::clone(&self.changed),
-            _guards: (self.cancelled.clone().drop_guard(), context.tasks.token()),
+            _cancels_request: self.cancelled.clone().drop_guard(),
+            _delays_shutdown: context.tasks.token(),
         });
         self.own_releases = OwnReleases::of(&self.acquirer.active_leases, self.keys);
         self.id = self.acquirer.queues.with(|queues| queues.insert(waiter));
@@ -353,7 +356,7 @@ impl<'a> AcquireCall<'a> {
             let (waiter, queue) = queues.get_mut(self.id)?;
             let is_first = queue.is_some_and(|queue| queue.first() == Some(self.id));
             let (is_contended, calls) = match queue {
-                Some(queue) => (!matches!(queue.last_reply, LastReply::None), queue.calls.len() as u64),
+                Some(queue) => (!matches!(queue.last_reply, LastReply::None), queue.places.len() as u64),
                 None => (false, 0),
             };
             if let Some(grant) = waiter.claim.take_hand_off() {
@@ -581,7 +584,7 @@ impl<'a> AcquireCall<'a> {
             }
             // Leave the queue, because the failure may be about another of the call's keys.
             if self.keys.are_several() {
-                queues.move_to(self.id, None);
+                queues.leave_queue(self.id);
             }
             Some(())
         })?;
@@ -629,7 +632,7 @@ impl<'a> AcquireCall<'a> {
     }
 
     fn queue_key(&self) -> Option<usize> {
-        self.acquirer.queue_key(self.id, self.keys)
+        self.acquirer.queue_key(self.id)
     }
 
     fn now(&self) -> BootInstant {

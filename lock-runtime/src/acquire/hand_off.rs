@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use super::grant::Grant;
-use super::wait_queues::{CallId, LastReply, Queue, QueueName, Queues, WaitQueues, Waiter};
+use super::queue::{CallId, LastReply, Queue, QueueName};
+use super::wait_queues::{Queues, WaitQueues};
+use super::waiter::Waiter;
 use crate::backend::{Claim, Successor};
 use crate::background::clock::BootInstant;
 use crate::fence::Fence;
@@ -22,26 +24,18 @@ impl Waiters for WaitQueues {
     fn hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget) -> bool {
         let now = lease.clock.now();
         let (deadline, renewal) = lease.schedule_after_hand_off(now);
-        let (ttl, remaining) = (lease.options.ttl, deadline.since(now));
-        if budget.left == 0 || now >= budget.until || remaining < MIN_REMAINING.min(ttl / 4) {
+        let remaining = deadline.since(now);
+        if budget.left == 0 || now >= budget.until || remaining < MIN_REMAINING.min(lease.options.ttl / 4) {
             return false;
         }
         self.with(|queues| {
-            let first = queues.first(&QueueName::exclusive(lease.key().name().into()));
-            let Some((id, next)) = first.filter(|(_, next)| next.claim.is_idle()) else {
+            let Some((id, next)) = queues.first(&QueueName::exclusive(lease.key().name().into())) else {
                 return false;
             };
-            let options = next.options.lease;
-            // The ttl must match, because a renewal with a shorter ttl would end the lock before
-            // the inherited deadline. `long_hold` must match, because a hand-off does not update
-            // the stored value that operators see.
-            let suits = next.claim.get().is_plain()
-                && next.arrived <= budget.requested_at
-                && (options.ttl, &next.claim.get().value.long_hold) == (ttl, &lease.claim.value.long_hold)
-                && options.renew_every.is_some();
-            if !suits {
+            if !can_take_over(next, lease, budget) {
                 return false;
             }
+            let options = next.options.lease;
             let lease = NewLease {
                 claim: lease.claim.clone(),
                 fence: Fence::from(lease.fence.get() + 1),
@@ -79,34 +73,71 @@ impl Waiters for WaitQueues {
     fn wake(&self, released: &Claim, now: BootInstant) -> Option<Successor> {
         let exclusive = QueueName::exclusive(released.key().name().into());
         self.with(|queues| {
-            // Skip queues that have no reply yet, because they are about to send a request. Skip
-            // failing queues too, so that they keep their backoff.
-            let is_waiting =
-                |queue: &&Queue| matches!(queue.last_reply, LastReply::Granted { .. } | LastReply::Refused(..));
-            let mut woken = Vec::new();
-            for (QueueName { mode, .. }, queue) in queues.of_lock(&exclusive).filter(|(_, queue)| is_waiting(queue)) {
-                let calls = queue.calls.values().copied();
-                let is_asleep = |id: &CallId| queues.waiters.get(id).is_some_and(|waiter| !waiter.is_woken);
-                match (released.value.mode, mode) {
-                    (LockMode::Shared, LockMode::Shared) => {}
-                    (LockMode::Permits(_), LockMode::Permits(_)) => woken.extend(calls.filter(is_asleep).take(1)),
-                    _ => woken.extend(calls.take(mode.capacity())),
-                }
+            for call in queues.calls_with_room(&exclusive, released.value.mode) {
+                queues.wake(call);
             }
-            queues.wake(woken);
-            let calls = queues.by_name.get(&exclusive).filter(is_waiting)?.calls.len() as u64;
-            let (_, next) = queues.first(&exclusive).filter(|_| self.has_positions)?;
-            Some(Successor {
-                waiter: next.claim.become_successor()?,
-                value: next.claim.get().value.clone(),
-                waited: next.waited(now),
-                calls,
-            })
+            if !self.has_positions {
+                return None;
+            }
+            queues.name_successor(&exclusive, now)
         })
     }
 }
 
+/// Returns true if `lease` may be handed off to the waiter `next`.
+///
+/// The ttl must match, because a renewal with a shorter ttl would end the lock before the inherited
+/// deadline. `long_hold` must match, because a hand-off does not update the stored value that
+/// operators see.
+fn can_take_over(next: &Waiter, lease: &LeaseInner, budget: &HandOffBudget) -> bool {
+    let claim = next.claim.get();
+    next.claim.is_idle()
+        && claim.is_plain()
+        && next.arrived <= budget.requested_at
+        && next.options.lease.ttl == lease.options.ttl
+        && claim.value.long_hold == lease.claim.value.long_hold
+        && next.options.lease.renew_every.is_some()
+}
+
+/// A queue that has no reply yet is about to send a request anyway, and a failing queue must keep
+/// its backoff.
+fn waits_for_release(queue: &Queue) -> bool {
+    matches!(queue.last_reply, LastReply::Granted { .. } | LastReply::Refused(..))
+}
+
 impl Queues {
+    /// Returns the calls that may get the lock once a holder in the mode `released` has left.
+    fn calls_with_room(&self, exclusive: &QueueName, released: LockMode) -> Vec<CallId> {
+        let is_asleep = |id: &CallId| self.waiters.get(id).is_some_and(|waiter| !waiter.is_woken);
+        let mut calls = Vec::new();
+        for (name, queue) in self.of_lock(exclusive) {
+            if !waits_for_release(queue) {
+                continue;
+            }
+            match (released, name.mode) {
+                (LockMode::Shared, LockMode::Shared) => {}
+                (LockMode::Permits(_), LockMode::Permits(_)) => calls.extend(queue.calls().find(is_asleep)),
+                _ => calls.extend(queue.calls().take(name.mode.capacity())),
+            }
+        }
+        calls
+    }
+
+    /// Returns the first exclusive waiter, if a release should add it to the server's wait queue.
+    fn name_successor(&mut self, exclusive: &QueueName, now: BootInstant) -> Option<Successor> {
+        let queue = self.by_name.get(exclusive)?;
+        if !waits_for_release(queue) {
+            return None;
+        }
+        let next = self.waiters.get_mut(&queue.first()?)?;
+        Some(Successor {
+            waiter: next.claim.become_successor()?,
+            value: next.claim.get().value.clone(),
+            waited: next.waited(now),
+            calls: queue.places.len() as u64,
+        })
+    }
+
     /// Returns the queues of the lock whose exclusive queue has this name.
     fn of_lock<'a>(&'a self, exclusive: &'a QueueName) -> impl Iterator<Item = (&'a QueueName, &'a Queue)> {
         self.by_name

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::acquirer::Acquirer;
 use super::deadlock::Cycle;
-use super::wait_queues::CallId;
+use super::queue::CallId;
 use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
@@ -40,7 +40,7 @@ impl Acquirer {
         let warn = async move {
             until_waited(until_long).await;
             if admits(FunctionWarning::LongWait) {
-                let index = self.queue_key(call, keys).unwrap_or_default();
+                let index = self.queue_key(call).unwrap_or_default();
                 stuck::long_wait(&keys.all()[index], context.redact_keys, function);
             }
             pending().await

@@ -15,10 +15,12 @@ mod multi_key;
 mod own_releases;
 mod polls;
 mod position;
+mod queue;
 mod request;
 mod time_limits;
 mod vacancies;
 mod wait_queues;
+mod waiter;
 mod waiter_claim;
 
 use std::sync::Arc;

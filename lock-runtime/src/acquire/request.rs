@@ -12,7 +12,7 @@ use tracing::instrument::WithSubscriber;
 
 use super::acquirer::Acquirer;
 use super::multi_key;
-use super::wait_queues::CallId;
+use super::queue::CallId;
 use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim};
 use crate::background::clock::BootInstant;
 use crate::background::task::Task;

@@ -3,60 +3,22 @@
 //! A queue is in arrival order. Only its first waiter polls the server and has a position there.
 //! The others sleep until they are first, or until there is room for them. In an overload, new
 //! calls take the places of those that give up (see [`Vacancies`]).
+//!
+//! There are two ways to rouse a call. To *notify* it makes it look at its waiter and its queue
+//! again. To *wake* it also makes it send a request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio_util::sync::DropGuard;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::grant::Timing;
+use super::queue::{CallId, LastReply, Place, Queue, QueueName};
 use super::vacancies::Vacancies;
-use super::waiter_claim::WaiterClaim;
-use crate::backend::{Capabilities, OwnerToken};
-use crate::background::clock::{BootInstant, Clock};
-use crate::holder::StoredLock;
-use crate::key::{Key, hash};
-use crate::options::{LockMode, ResolvedOptions, Role};
+use super::waiter::{QueueEntry, Waiter};
+use crate::backend::Capabilities;
+use crate::background::clock::Clock;
+use crate::options::LockMode;
 use crate::sync::Mutex;
-
-/// Numbers the calls in the order of their arrival.
-pub(super) type CallId = u64;
-
-/// A place in a queue: since when it has been taken, and which call has it now.
-type Place = (BootInstant, CallId);
-
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct QueueName {
-    /// Comes first, because it is faster to compare than `lock`.
-    hash: u64,
-    pub(super) lock: Arc<str>,
-    pub(super) mode: LockMode,
-    /// Calls with `once` have a separate queue, because only they can use a cached result.
-    pub(super) accepts_result: bool,
-}
-
-impl QueueName {
-    pub(super) fn new(key: &Key, options: &ResolvedOptions) -> Self {
-        Self {
-            mode: options.mode,
-            accepts_result: options.accepts_result,
-            ..Self::exclusive(key.name().into())
-        }
-    }
-
-    /// Returns the name of the lock's exclusive queue, which sorts before the lock's other queues.
-    pub(super) fn exclusive(lock: Arc<str>) -> Self {
-        Self {
-            hash: hash(&lock),
-            lock,
-            mode: LockMode::Exclusive,
-            accepts_result: false,
-        }
-    }
-}
 
 pub(super) struct WaitQueues {
     queues: Mutex<Queues>,
@@ -79,7 +41,9 @@ impl WaitQueues {
         let output = change(&mut queues);
         let changed = std::mem::take(&mut queues.changed);
         drop(queues);
-        changed.iter().for_each(|call| call.notify_one());
+        for call in &changed {
+            call.notify_one();
+        }
         output
     }
 }
@@ -92,115 +56,49 @@ pub(super) struct Queues {
     pub(super) by_name: BTreeMap<QueueName, Queue>,
     pub(super) vacancies: Vacancies,
     last_id: CallId,
-    /// The calls to wake once the mutex is unlocked.
+    /// The calls to notify once the mutex is unlocked.
     changed: Vec<Arc<Notify>>,
-}
-
-/// The state of a call that is shared with other calls, releases and the shutdown.
-pub(super) struct Waiter {
-    pub(super) claim: WaiterClaim,
-    pub(super) options: ResolvedOptions,
-    pub(super) arrived: BootInstant,
-    pub(super) queue: Option<(QueueName, Place)>,
-    /// True if the call has taken a vacancy at the front of its queue.
-    pub(super) has_skipped_queue: bool,
-    /// True if the call was woken because it may now get the lock. Stays set until the call gets
-    /// its reply, so that a second free permit wakes a different call.
-    pub(super) is_woken: bool,
-    /// Notifies the call that its state has changed.
-    pub(super) changed: Arc<Notify>,
-    /// Dropping these guards cancels the request in flight, and stops a shutdown from waiting for
-    /// the call.
-    pub(super) _guards: (DropGuard, TaskTrackerToken),
-}
-
-impl Waiter {
-    /// Returns the time that determines the call's position in the server's wait queues.
-    pub(super) fn waited(&self, now: BootInstant) -> Duration {
-        match &self.queue {
-            // A place that the call has inherited on one key does not count on its other keys.
-            Some((_, (since, _))) if !self.claim.get().keys.are_several() => now.since(*since),
-            _ => now.since(self.waiting_since()),
-        }
-    }
-
-    /// Returns the time of the place that becomes vacant if the call gives up.
-    ///
-    /// Readers need no vacancies, because they all fit, and a job comes back to its place. The
-    /// first place is passed on only once. Otherwise callers that give up sooner than any reply can
-    /// come would keep it forever.
-    pub(super) fn place_to_leave(&self) -> Option<BootInstant> {
-        let (name, (since, _)) = self.queue.as_ref()?;
-        let keeps = name.mode == LockMode::Shared || self.options.lease.role == Role::Job || self.has_skipped_queue;
-        (!keeps).then_some(*since)
-    }
-
-    fn waiting_since(&self) -> BootInstant {
-        self.arrived.minus(self.options.head_start)
-    }
-
-    pub(super) fn queue_name(&self) -> Option<&QueueName> {
-        self.queue.as_ref().map(|(name, _)| name)
-    }
-}
-
-#[derive(Default)]
-pub(super) struct Queue {
-    pub(super) calls: BTreeMap<Place, CallId>,
-    pub(super) last_reply: LastReply,
-}
-
-impl Queue {
-    pub(super) fn first(&self) -> Option<CallId> {
-        self.calls.values().next().copied()
-    }
-}
-
-/// The last reply that any call in the queue has received.
-#[derive(Default, Clone)]
-pub(super) enum LastReply {
-    /// There is no reply yet, so the lock is probably free.
-    #[default]
-    None,
-    /// One of the calls got the lock. The first waiter sends nothing before `quiet_until`.
-    Granted {
-        holder: OwnerToken,
-        at: BootInstant,
-        deadline: BootInstant,
-        quiet_until: BootInstant,
-    },
-    Refused(StoredLock, Timing),
-    Failing {
-        since: BootInstant,
-    },
 }
 
 impl Queues {
     /// Adds a call. If it may wait, it joins the longest queue among its keys.
     pub(super) fn insert(&mut self, waiter: Box<Waiter>) -> CallId {
-        let (claim, options) = (waiter.claim.get(), &waiter.options);
-        let keys = claim.keys.all().iter().filter(|_| options.wait.holder.is_some());
-        let lengths = keys.map(|key| QueueName::new(key, options)).map(|name| {
-            let len = self.by_name.get(&name).map_or(0, |queue| queue.calls.len());
+        let queue = self.queue_to_join(&waiter);
+        self.last_id += 1;
+        let id = self.last_id;
+        self.waiters.insert(id, waiter);
+        if let Some(name) = queue {
+            self.join_queue(id, name);
+        }
+        id
+    }
+
+    fn queue_to_join(&self, waiter: &Waiter) -> Option<QueueName> {
+        let claim = waiter.claim.get();
+        let options = &waiter.options;
+        // A call that does not wait joins no queue.
+        options.wait.holder?;
+        let lengths = claim.keys.all().iter().map(|key| {
+            let name = QueueName::new(key, options);
+            let len = self.by_name.get(&name).map_or(0, |queue| queue.places.len());
             (len, name)
         });
+        // Of equal lengths, the last name wins, whatever its hash is.
+        let (len, longest) = lengths.max_by(|(len, name), (other_len, other_name)| {
+            len.cmp(other_len).then_with(|| name.lock.cmp(&other_name.lock))
+        })?;
         // Only a plain exclusive call creates a queue at once. Other calls may succeed
         // concurrently, so they join an existing queue, but create one only after a refusal.
         let creates_queue = claim.is_plain() && !options.accepts_result;
-        // Of equal lengths, the last name wins, whatever its hash is.
-        let longest = lengths
-            .max_by(|one, other| (one.0, &one.1.lock).cmp(&(other.0, &other.1.lock)))
-            .filter(|(len, _)| *len > 0 || creates_queue);
-        self.last_id += 1;
-        self.waiters.insert(self.last_id, waiter);
-        self.move_to(self.last_id, longest.map(|(_, name)| name));
-        self.last_id
+        if len > 0 || creates_queue { Some(longest) } else { None }
     }
 
     /// Removes a call. Drop the returned value after the mutex is unlocked.
     pub(super) fn remove(&mut self, id: CallId) -> Option<Box<Waiter>> {
-        self.move_to(id, None);
         let mut waiter = self.waiters.remove(&id)?;
+        if let Some(entry) = &waiter.entry {
+            self.remove_entry(entry);
+        }
         waiter.claim.withdraw_as_successor();
         Some(waiter)
     }
@@ -208,98 +106,148 @@ impl Queues {
     /// Removes a call that ends without the lock. Drop the returned value after the mutex is
     /// unlocked.
     pub(super) fn give_up(&mut self, id: CallId, clock: Clock) -> Option<Box<Waiter>> {
-        let waiter = self.waiters.get(&id)?;
-        let (name, place) = (waiter.queue_name().cloned(), waiter.place_to_leave());
         let waiter = self.remove(id)?;
-        let Some(name) = name else {
-            return Some(waiter);
-        };
-        if let Some(since) = place {
-            self.vacancies.add(Arc::clone(&name.lock), since, clock.now());
-        }
-        // The lock may be free, and the next call has not heard of that.
-        if waiter.is_woken {
-            self.wake(self.by_name.get(&name).and_then(Queue::first));
+        if let Some(name) = waiter.queue_name() {
+            if let Some(since) = waiter.place_to_leave() {
+                self.vacancies.add(Arc::clone(&name.lock), since, clock.now());
+            }
+            // The lock may be free, and the next call has not heard of that.
+            if waiter.is_woken
+                && let Some(next) = self.by_name.get(name).and_then(Queue::first)
+            {
+                self.wake(next);
+            }
         }
         Some(waiter)
     }
 
-    /// Removes and wakes the calls for which `which` returns true.
+    /// Removes and notifies the calls for which `which` returns true. Drop the returned values
+    /// after the mutex is unlocked.
     pub(super) fn remove_if(&mut self, which: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
         let selected = self.waiters.iter().filter(|(_, waiter)| which(waiter));
         let ids: Vec<_> = selected.map(|(id, _)| *id).collect();
-        ids.iter().for_each(|id| self.notify(*id));
-        ids.into_iter().filter_map(|id| Some(*self.remove(id)?)).collect()
-    }
-
-    /// Moves a call to the queue `name`, or out of its queue for `None`. It takes a vacancy there,
-    /// or else the place of its arrival.
-    pub(super) fn move_to(&mut self, id: CallId, name: Option<QueueName>) {
-        let waiter = self.waiters.get_mut(&id);
-        let Some(waiter) = waiter.filter(|waiter| waiter.queue_name() != name.as_ref()) else {
-            return;
-        };
-        let new = name.map(|name| {
-            let own = waiter.waiting_since();
-            let vacancy = (name.mode != LockMode::Shared).then(|| self.vacancies.take(&name.lock, own));
-            let place = (vacancy.flatten().unwrap_or(own), id);
-            let first = self.by_name.get(&name).and_then(|queue| queue.calls.keys().next());
-            waiter.has_skipped_queue |= place.0 < own && first.is_none_or(|first| place < *first);
-            (name, place)
-        });
-        if let Some((old, place)) = std::mem::replace(&mut waiter.queue, new.clone())
-            && let Some(queue) = self.by_name.get_mut(&old)
-        {
-            queue.calls.remove(&place);
-            let was_behind = queue.calls.keys().next() < Some(&place);
-            match queue.first() {
-                None => drop(self.by_name.remove(&old)),
-                Some(first) if was_behind && self.never_polls(first) => self.wake([first]),
-                Some(first) => self.notify(first),
+        let mut removed = Vec::new();
+        for id in ids {
+            self.notify(id);
+            if let Some(waiter) = self.remove(id) {
+                removed.push(*waiter);
             }
         }
-        if let Some((name, place)) = new {
-            let queue = self.by_name.entry(name).or_default();
-            let first = queue.first();
-            queue.calls.insert(place, id);
-            // The first waiter now also polls for this call, so it must not sleep on.
-            let must_wake = |first: &_| self.never_polls(*first) || (self.is_patient(*first) && !self.is_patient(id));
-            self.wake(first.filter(must_wake));
-        }
+        removed
     }
 
     /// Moves a call to the queue of the key that refused it. Later calls that need the same key
     /// move too. Otherwise each would block the old queue for a round trip, only to be refused.
     pub(super) fn move_with_followers(&mut self, id: CallId, name: &QueueName) {
-        let old = self.waiters.get(&id).and_then(|waiter| waiter.queue.as_ref());
-        let old = old.filter(|(old, _)| old != name);
-        let younger = old.and_then(|(old, place)| Some(self.by_name.get(old)?.calls.range(place..)));
-        let follows = |other: &CallId| {
-            let waiter = self.waiters.get(other);
-            waiter.is_some_and(|waiter| waiter.claim.is_idle() && waiter.claim.get().keys.contain(&name.lock))
-        };
-        let followers: Vec<_> = younger
-            .into_iter()
-            .flatten()
-            .map(|(_, id)| *id)
-            .filter(follows)
-            .collect();
-        for call in followers.into_iter().chain([id]) {
-            self.move_to(call, Some(name.clone()));
+        if self.waiters.get(&id).and_then(|waiter| waiter.queue_name()) == Some(name) {
+            return;
+        }
+        let mut calls = self.followers(id, &name.lock);
+        calls.push(id);
+        for call in calls {
+            self.leave_queue(call);
+            self.join_queue(call, name.clone());
         }
     }
 
-    pub(super) fn queue_of(&mut self, id: CallId) -> Option<&mut Queue> {
-        self.by_name.get_mut(self.waiters.get(&id)?.queue_name()?)
+    /// Returns the idle calls that are behind the call `id` in its queue, and need `lock` too.
+    fn followers(&self, id: CallId, lock: &str) -> Vec<CallId> {
+        let Some(entry) = self.waiters.get(&id).and_then(|waiter| waiter.entry.as_ref()) else {
+            return Vec::new();
+        };
+        let Some(queue) = self.by_name.get(&entry.queue) else {
+            return Vec::new();
+        };
+        let follows = |other: &CallId| {
+            let waiter = self.waiters.get(other);
+            waiter.is_some_and(|waiter| waiter.claim.is_idle() && waiter.claim.get().keys.contain(lock))
+        };
+        let behind = queue.places.range(entry.place..).skip(1);
+        behind.map(|place| place.call).filter(follows).collect()
+    }
+
+    /// Adds a call to the queue `name`. It takes a vacancy there, or else the place of its arrival.
+    fn join_queue(&mut self, id: CallId, name: QueueName) {
+        let Some(waiter) = self.waiters.get_mut(&id) else {
+            return;
+        };
+        debug_assert!(waiter.entry.is_none(), "a call is in at most one queue");
+        debug_assert!(waiter.options.wait.holder.is_some(), "only a call that waits is queued");
+        debug_assert!(
+            waiter.claim.get().keys.contain(&name.lock) && waiter.options.mode == name.mode,
+            "a call waits for one of its own keys, in its own mode"
+        );
+        let arrival = waiter.waiting_since();
+        let vacancy = match name.mode {
+            LockMode::Shared => None,
+            LockMode::Exclusive | LockMode::Permits(_) => self.vacancies.take(&name.lock, arrival),
+        };
+        let place = Place {
+            since: vacancy.unwrap_or(arrival),
+            call: id,
+        };
+        let queue = self.by_name.entry(name.clone()).or_default();
+        if vacancy.is_some() && !queue.has_call_before(place) {
+            waiter.has_skipped_queue = true;
+        }
+        let first = queue.first();
+        queue.places.insert(place);
+        waiter.entry = Some(QueueEntry { queue: name, place });
+        // The first waiter now also polls for this call, so it must not sleep on.
+        if let Some(first) = first
+            && (self.never_polls(first) || (self.is_patient(first) && !self.is_patient(id)))
+        {
+            self.wake(first);
+        }
+    }
+
+    /// Takes a call out of its queue, if it is in one.
+    pub(super) fn leave_queue(&mut self, id: CallId) {
+        if let Some(waiter) = self.waiters.get_mut(&id)
+            && let Some(entry) = waiter.entry.take()
+        {
+            self.remove_entry(&entry);
+        }
+    }
+
+    /// Removes a place from its queue. The call that is first afterwards may have to take over.
+    fn remove_entry(&mut self, entry: &QueueEntry) {
+        debug_assert!(
+            self.by_name
+                .get(&entry.queue)
+                .is_some_and(|queue| queue.places.contains(&entry.place)),
+            "a waiter's place is in the queue that it names"
+        );
+        let Some(queue) = self.by_name.get_mut(&entry.queue) else {
+            return;
+        };
+        queue.places.remove(&entry.place);
+        let Some(first) = queue.first() else {
+            self.by_name.remove(&entry.queue);
+            return;
+        };
+        if queue.has_call_before(entry.place) && self.never_polls(first) {
+            self.wake(first);
+        } else {
+            self.notify(first);
+        }
+    }
+
+    pub(super) fn queue_of(&self, id: CallId) -> Option<&Queue> {
+        self.by_name.get(self.waiters.get(&id)?.queue_name()?)
+    }
+
+    /// Returns a call's waiter, and its queue if it is in one.
+    pub(super) fn get_mut(&mut self, id: CallId) -> Option<(&mut Waiter, Option<&Queue>)> {
+        let waiter = self.waiters.get_mut(&id)?;
+        let queue = waiter.queue_name().and_then(|name| self.by_name.get(name));
+        Some((waiter, queue))
     }
 
     /// Returns true if all calls in the queue of the call `id` are patient.
     pub(super) fn all_are_patient(&self, id: CallId) -> bool {
-        let queue = self
-            .waiters
-            .get(&id)
-            .and_then(|waiter| self.by_name.get(waiter.queue_name()?));
-        queue.is_some_and(|queue| queue.calls.values().all(|id| self.is_patient(*id)))
+        self.queue_of(id)
+            .is_some_and(|queue| queue.calls().all(|call| self.is_patient(call)))
     }
 
     /// A first waiter that never polls must be woken to tell the backend the length of its queue.
@@ -311,52 +259,57 @@ impl Queues {
         self.waiters.get(&id).is_some_and(|waiter| waiter.options.is_patient())
     }
 
-    pub(super) fn get_mut(&mut self, id: CallId) -> Option<(&mut Waiter, Option<&Queue>)> {
-        let waiter = self.waiters.get_mut(&id)?;
-        let queue = waiter.queue_name().and_then(|name| self.by_name.get(name));
-        Some((waiter, queue))
-    }
-
     /// Records a reply in the queue of the call `id`, and wakes the first `room` other waiters.
     pub(super) fn record(&mut self, id: CallId, reply: LastReply, room: usize) {
-        let Some(queue) = self.queue_of(id) else {
+        let name = self.waiters.get(&id).and_then(|waiter| waiter.queue_name());
+        let Some(queue) = name.and_then(|name| self.by_name.get_mut(name)) else {
             return;
         };
         queue.last_reply = reply;
-        let others = queue.calls.values().copied().filter(|other| *other != id);
-        let woken: Vec<_> = others.take(room).collect();
-        self.wake(woken);
-    }
-
-    pub(super) fn wake_all(&mut self, id: CallId) {
-        let calls = self.queue_of(id).map(|queue| queue.calls.clone());
-        self.wake(calls.unwrap_or_default().into_values());
-    }
-
-    /// Wakes these calls, so that each sends a request. Skips a reader or semaphore call that is
-    /// behind an older local writer, because the server would refuse it.
-    pub(super) fn wake(&mut self, calls: impl IntoIterator<Item = CallId>) {
-        for id in calls {
-            let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.is_woken) else {
-                continue;
-            };
-            let shared = waiter
-                .queue
-                .as_ref()
-                .filter(|(name, _)| name.mode != LockMode::Exclusive);
-            let is_behind_writer = shared.is_some_and(|(name, place)| {
-                let writers = self.by_name.get(&QueueName::exclusive(Arc::clone(&name.lock)));
-                writers.is_some_and(|writers| writers.calls.keys().next() < Some(place))
-            });
-            if !is_behind_writer {
-                waiter.is_woken = true;
-                self.notify(id);
-            }
+        if room == 0 {
+            return;
+        }
+        let others: Vec<_> = queue.calls().filter(|other| *other != id).take(room).collect();
+        for other in others {
+            self.wake(other);
         }
     }
 
+    /// Wakes all calls in the queue of the call `id`, including that call.
+    pub(super) fn wake_all(&mut self, id: CallId) {
+        let Some(queue) = self.queue_of(id) else {
+            return;
+        };
+        let calls: Vec<_> = queue.calls().collect();
+        for call in calls {
+            self.wake(call);
+        }
+    }
+
+    /// Makes a call send a request. Skips a reader or semaphore call that is behind an older local
+    /// writer, because the server would refuse it.
+    pub(super) fn wake(&mut self, id: CallId) {
+        let Some(waiter) = self.waiters.get_mut(&id) else {
+            return;
+        };
+        if waiter.is_woken {
+            return;
+        }
+        if let Some(entry) = &waiter.entry
+            && entry.queue.mode != LockMode::Exclusive
+            && let Some(writers) = self.by_name.get(&QueueName::exclusive(Arc::clone(&entry.queue.lock)))
+            && writers.has_call_before(entry.place)
+        {
+            return;
+        }
+        waiter.is_woken = true;
+        self.changed.push(Arc::clone(&waiter.changed));
+    }
+
+    /// Makes a call look at its waiter and its queue again.
     pub(super) fn notify(&mut self, id: CallId) {
-        let waiter = self.waiters.get(&id);
-        self.changed.extend(waiter.map(|waiter| Arc::clone(&waiter.changed)));
+        if let Some(waiter) = self.waiters.get(&id) {
+            self.changed.push(Arc::clone(&waiter.changed));
+        }
     }
 }

@@ -1,0 +1,92 @@
+//! [`Queue`]: the calls of this process that wait for one lock in one mode.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::grant::Timing;
+use crate::backend::OwnerToken;
+use crate::background::clock::BootInstant;
+use crate::holder::StoredLock;
+use crate::key::{Key, hash};
+use crate::options::{LockMode, ResolvedOptions};
+
+/// Numbers the calls in the order of their arrival.
+pub(super) type CallId = u64;
+
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) places: BTreeSet<Place>,
+    pub(super) last_reply: LastReply,
+}
+
+impl Queue {
+    pub(super) fn first(&self) -> Option<CallId> {
+        self.places.first().map(|place| place.call)
+    }
+
+    /// Returns the calls from first to last.
+    pub(super) fn calls(&self) -> impl Iterator<Item = CallId> {
+        self.places.iter().map(|place| place.call)
+    }
+
+    pub(super) fn has_call_before(&self, place: Place) -> bool {
+        self.places.first().is_some_and(|first| *first < place)
+    }
+}
+
+/// A place in a queue. The oldest place comes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    /// Since when the place has been taken, perhaps by an earlier call.
+    pub(super) since: BootInstant,
+    pub(super) call: CallId,
+}
+
+/// The last reply that any call in the queue has received.
+#[derive(Default, Clone)]
+pub(super) enum LastReply {
+    /// There is no reply yet, so the lock is probably free.
+    #[default]
+    None,
+    /// One of the calls got the lock. The first waiter sends nothing before `quiet_until`.
+    Granted {
+        holder: OwnerToken,
+        at: BootInstant,
+        deadline: BootInstant,
+        quiet_until: BootInstant,
+    },
+    Refused(StoredLock, Timing),
+    Failing {
+        since: BootInstant,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct QueueName {
+    /// Comes first, because it is faster to compare than `lock`.
+    hash: u64,
+    pub(super) lock: Arc<str>,
+    pub(super) mode: LockMode,
+    /// Calls with `once` have a separate queue, because only they can use a cached result.
+    pub(super) accepts_result: bool,
+}
+
+impl QueueName {
+    pub(super) fn new(key: &Key, options: &ResolvedOptions) -> Self {
+        Self {
+            mode: options.mode,
+            accepts_result: options.accepts_result,
+            ..Self::exclusive(key.name().into())
+        }
+    }
+
+    /// Returns the name of the lock's exclusive queue, which sorts before the lock's other queues.
+    pub(super) fn exclusive(lock: Arc<str>) -> Self {
+        Self {
+            hash: hash(&lock),
+            lock,
+            mode: LockMode::Exclusive,
+            accepts_result: false,
+        }
+    }
+}

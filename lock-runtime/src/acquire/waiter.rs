@@ -1,0 +1,77 @@
+//! [`Waiter`]: the part of a call that other calls, releases and the shutdown can see and change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio_util::sync::DropGuard;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::queue::{Place, QueueName};
+use super::waiter_claim::WaiterClaim;
+use crate::background::clock::BootInstant;
+use crate::options::{LockMode, ResolvedOptions, Role};
+
+/// Drop a waiter only after the queues' mutex is unlocked, because its guards wake tasks.
+pub(super) struct Waiter {
+    pub(super) claim: WaiterClaim,
+    pub(super) options: ResolvedOptions,
+    pub(super) arrived: BootInstant,
+    /// `None` if the call is in no queue. A removed waiter keeps its last entry.
+    pub(super) entry: Option<QueueEntry>,
+    /// True if the call has taken a vacancy at the front of its queue.
+    pub(super) has_skipped_queue: bool,
+    /// True if the call was woken because it may now get the lock. Stays set until the call gets
+    /// its reply, so that a second free permit wakes a different call.
+    pub(super) is_woken: bool,
+    /// Notifies the call that its state has changed.
+    pub(super) changed: Arc<Notify>,
+    /// Cancels the request in flight when it is dropped.
+    pub(super) _cancels_request: DropGuard,
+    /// Makes a shutdown wait for the call.
+    pub(super) _delays_shutdown: TaskTrackerToken,
+}
+
+/// Where a call waits.
+pub(super) struct QueueEntry {
+    pub(super) queue: QueueName,
+    pub(super) place: Place,
+}
+
+impl Waiter {
+    /// Returns the time that determines the call's position in the server's wait queues.
+    pub(super) fn waited(&self, now: BootInstant) -> Duration {
+        match &self.entry {
+            // A place that the call has inherited on one key does not count on its other keys.
+            Some(entry) if !self.claim.get().keys.are_several() => now.since(entry.place.since),
+            _ => now.since(self.waiting_since()),
+        }
+    }
+
+    /// Returns the time of the place that becomes vacant if the call gives up.
+    ///
+    /// Readers need no vacancies, because they all fit, and a job comes back to its place. The
+    /// first place is passed on only once. Otherwise callers that give up sooner than any reply can
+    /// come would keep it forever.
+    pub(super) fn place_to_leave(&self) -> Option<BootInstant> {
+        let entry = self.entry.as_ref()?;
+        if entry.queue.mode == LockMode::Shared || self.options.lease.role == Role::Job || self.has_skipped_queue {
+            return None;
+        }
+        Some(entry.place.since)
+    }
+
+    pub(super) fn waiting_since(&self) -> BootInstant {
+        self.arrived.minus(self.options.head_start)
+    }
+
+    pub(super) fn queue_name(&self) -> Option<&QueueName> {
+        self.entry.as_ref().map(|entry| &entry.queue)
+    }
+
+    /// Returns the index of the key in whose queue the call waits.
+    pub(super) fn queue_key(&self) -> Option<usize> {
+        let lock = &*self.queue_name()?.lock;
+        self.claim.get().keys.all().iter().position(|key| key.name() == lock)
+    }
+}
