@@ -5,7 +5,8 @@ use lock_runtime::jobs::{Queued, Ticket};
 use lock_runtime::{LockError, Skipped, distributed_lock};
 use serde::{Deserialize, Serialize};
 
-use crate::run::{Replica, body, undo};
+use crate::run::body::{body, undo};
+use crate::run::replica::Replica;
 
 /// Declares a function for each row. An attribute is written as `manager(options)`, where `manager`
 /// is a field of [`Replica`].
@@ -159,6 +160,7 @@ impl Function {
     pub(crate) fn locks(&self, [a, b]: [char; 2]) -> Vec<Lock> {
         let mut locks = Vec::new();
         for (attribute, options) in self.attributes.iter().enumerate() {
+            // Every second piece is inside quotes.
             let templates = value(options, "key").unwrap().split('"').skip(1).step_by(2);
             for template in templates {
                 let key = template
@@ -186,15 +188,20 @@ impl Lock {
 
     /// Returns how many holders the lock admits, if they all have this mode.
     pub(crate) fn capacity(&self) -> usize {
-        number(self.options, "permits").unwrap_or(if self.has("shared") { usize::MAX } else { 1 })
+        if self.has("shared") {
+            return usize::MAX;
+        }
+        number(self.options, "permits").unwrap_or(1)
     }
 }
 
 /// Returns the text between the `=` of `option` and the next one.
 fn value<'a>(options: &'a str, option: &str) -> Option<&'a str> {
-    options.split_once(option)?.1.split('=').nth(1)
+    let (_, rest) = options.split_once(option)?;
+    rest.split('=').nth(1)
 }
 
 fn number(options: &str, option: &str) -> Option<usize> {
-    Some(value(options, option)?.split(',').next()?.trim().parse().unwrap())
+    let digits = value(options, option)?.split(',').next()?;
+    Some(digits.trim().parse().unwrap())
 }

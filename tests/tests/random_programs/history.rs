@@ -20,8 +20,7 @@ pub(crate) struct History {
     /// The number of calls whose future still exists, perhaps in the task of a shield.
     pub(crate) live_calls: usize,
     pub(crate) bodies: Vec<Body>,
-    /// Each key that was released by force, and when that was confirmed.
-    pub(crate) forced: Vec<(String, Option<Instant>)>,
+    pub(crate) forced: Vec<ForcedRelease>,
     /// The replicas whose shutdown has begun.
     pub(crate) shut_down: BTreeSet<usize>,
     /// The workers that have been told to stop.
@@ -32,11 +31,26 @@ pub(crate) struct History {
     pub(crate) cycles: BTreeMap<(usize, usize), u32>,
     pub(crate) traces: Traces,
     pub(crate) broken_rules: BTreeSet<&'static str>,
-    pub(crate) log: Vec<(Instant, String)>,
+    pub(crate) log: Vec<Event>,
 }
 
-/// A replica, and the number of workers that it had before.
-pub(crate) type WorkerId = (usize, usize);
+pub(crate) struct Event {
+    at: Instant,
+    text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WorkerId {
+    pub(crate) replica: usize,
+    /// The number of workers that the replica had before.
+    pub(crate) restarts: usize,
+}
+
+pub(crate) struct ForcedRelease {
+    pub(crate) key: String,
+    /// `None` without a reply. The request may then arrive at any later time.
+    pub(crate) confirmed: Option<Instant>,
+}
 
 pub(crate) struct Call {
     pub(crate) node: Arc<Node>,
@@ -117,8 +131,9 @@ pub(crate) enum Compensation {
 }
 
 impl History {
-    pub(crate) fn note(&mut self, event: String) {
-        self.log.push((Instant::now(), event));
+    pub(crate) fn note(&mut self, text: String) {
+        let at = Instant::now();
+        self.log.push(Event { at, text });
     }
 
     pub(crate) fn check(&mut self, holds: bool, rule: &'static str) {
@@ -143,21 +158,25 @@ impl History {
 
     /// Returns the bodies in which the call was made, from the innermost.
     pub(crate) fn ancestors(&self, call: usize) -> impl Iterator<Item = usize> {
-        let parent = |body: &usize| {
-            self.call_of(*body)
-                .parent
-                .filter(|_| self.bodies[*body].worker.is_none())
-        };
-        std::iter::successors(self.calls[call].parent, parent)
+        std::iter::successors(self.calls[call].parent, |body| match self.bodies[*body].worker {
+            // A job runs outside the body that has enqueued it.
+            Some(_) => None,
+            None => self.call_of(*body).parent,
+        })
     }
 
     /// Returns the ancestors that still await the call. A shielded body outlives its caller.
-    pub(crate) fn surrounding(&self, call: usize) -> impl Iterator<Item = usize> {
+    pub(crate) fn surrounding(&self, call: usize) -> Vec<usize> {
+        let mut bodies = Vec::new();
         let mut inner = call;
-        self.ancestors(call).take_while(move |body| {
-            let inner = std::mem::replace(&mut inner, self.bodies[*body].call);
-            self.calls[inner].caller_left.is_none()
-        })
+        for body in self.ancestors(call) {
+            if self.calls[inner].caller_left.is_some() {
+                break;
+            }
+            bodies.push(body);
+            inner = self.bodies[body].call;
+        }
+        bodies
     }
 
     pub(crate) fn ancestor_has(&self, call: usize, key: &str) -> bool {
@@ -171,15 +190,37 @@ impl History {
 
     /// Returns true if a forced release may have hit the lease that the call has for `key`.
     pub(crate) fn may_be_forced(&self, call: usize, key: &str) -> bool {
-        let holders = self.ancestors(call).map(|body| self.call_of(body));
-        let first = holders.filter(|call| call.lock(key).is_some()).last();
-        let began = first.unwrap_or(&self.calls[call]).began;
-        let mut releases = self.forced.iter().filter(|(forced, _)| forced == key);
-        releases.any(|(_, confirmed)| confirmed.is_none_or(|at| began <= at))
+        // The lease may be that of the outermost call with this key.
+        let mut began = self.calls[call].began;
+        for outer in self.ancestors(call).map(|body| self.call_of(body)) {
+            if outer.lock(key).is_some() {
+                began = outer.began;
+            }
+        }
+        self.forced
+            .iter()
+            .any(|release| release.key == key && release.confirmed.is_none_or(|at| began <= at))
+    }
+
+    /// Returns true if something can have ended the lease that the call has for `key`.
+    pub(crate) fn may_lose(&self, call: usize, key: &str) -> bool {
+        if self.calls[call].has("reentrant") && self.ancestor_has(call, key) {
+            return true;
+        }
+        let Some(lock) = self.calls[call].lock(key) else {
+            return false;
+        };
+        let is_disturbed = self.has_real_clock || !self.shut_down.is_empty() || self.may_be_forced(call, key);
+        is_disturbed || lock.has("max_hold") || lock.has("renew")
     }
 
     pub(crate) fn is_holding(&self, body: usize) -> bool {
         self.bodies[body].state == BodyState::Running && self.bodies[body].lease.is_held()
+    }
+
+    /// Returns true if the body lacks its lease, and may not go on without it.
+    pub(crate) fn must_stop(&self, body: usize) -> bool {
+        !self.call_of(body).has("continue") && !self.is_holding(body)
     }
 
     /// Counts the warnings with this text that name the call's function.
@@ -200,12 +241,19 @@ impl Call {
     pub(crate) fn lock(&self, key: &str) -> Option<&Lock> {
         self.locks.iter().find(|lock| lock.key == key)
     }
+
+    /// Returns the key under which the call's result is cached.
+    pub(crate) fn once_key(&self) -> Option<&str> {
+        let lock = self.locks.iter().find(|lock| lock.has("once"))?;
+        Some(&lock.key)
+    }
 }
 
 impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, event) in &self.log {
-            writeln!(f, "{:8.3} {event}", (*at - self.log[0].0).as_secs_f64())?;
+        for event in &self.log {
+            let time = event.at - self.log[0].at;
+            writeln!(f, "{:8.3} {}", time.as_secs_f64(), event.text)?;
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ use std::thread;
 
 use lock_tests::{Backend, Proxy, on_each_server};
 
-use crate::history::Outcome;
+use crate::history::{History, Outcome};
 use crate::program::Program;
 use crate::run::Setup;
 
@@ -54,31 +54,24 @@ fn programs_need_no_notification(backend: Backend) {
     assert!(proxy.lost_replies() > 0 || chosen_seeds().is_some());
 }
 
-/// Runs the program of each seed, and prints the first one that breaks each rule.
+/// Runs the program of each seed, and fails if one breaks a rule.
 fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
     let seeds = Mutex::new(chosen_seeds().unwrap_or(default_seeds));
     let next_seed = || seeds.lock().unwrap().next();
-    let broken = Mutex::new(BTreeMap::<_, Vec<_>>::new());
-    let outcomes = Mutex::new(BTreeMap::<_, u64>::new());
-    let work = || {
-        while let Some(seed) = next_seed() {
-            let program = Program::generate(seed);
-            let history = run::run(&program, setup);
-            for rule in &history.broken_rules {
-                let mut broken = broken.lock().unwrap();
-                if !broken.contains_key(rule) {
-                    println!("\nbroken: {rule}\n{program}\n{history}");
+    let summary = Mutex::new(Summary::default());
+    thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                while let Some(seed) = next_seed() {
+                    let program = Program::generate(seed);
+                    let history = run::run(&program, setup);
+                    summary.lock().unwrap().add(&program, &history);
                 }
-                broken.entry(*rule).or_default().push(seed);
-            }
-            for call in &history.calls {
-                *outcomes.lock().unwrap().entry(call.outcome).or_default() += 1;
-            }
+            });
         }
-    };
-    thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+    });
 
-    let (broken, outcomes) = (broken.into_inner().unwrap(), outcomes.into_inner().unwrap());
+    let Summary { broken, outcomes } = summary.into_inner().unwrap();
     println!("outcomes of the calls: {outcomes:?}");
     assert!(broken.is_empty(), "broken rules, with their seeds: {broken:?}");
     if chosen_seeds().is_none() {
@@ -89,6 +82,29 @@ fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
         };
         for outcome in expected {
             assert!(outcomes.contains_key(outcome), "no call has ended as {outcome:?}");
+        }
+    }
+}
+
+#[derive(Default)]
+struct Summary {
+    /// For each broken rule, the seeds that have broken it.
+    broken: BTreeMap<&'static str, Vec<u64>>,
+    outcomes: BTreeMap<Outcome, u64>,
+}
+
+impl Summary {
+    /// Prints the program if it is the first to break a rule.
+    fn add(&mut self, program: &Program, history: &History) {
+        for rule in &history.broken_rules {
+            let seeds = self.broken.entry(rule).or_default();
+            if seeds.is_empty() {
+                println!("\nbroken: {rule}\n{program}\n{history}");
+            }
+            seeds.push(program.seed);
+        }
+        for call in &history.calls {
+            *self.outcomes.entry(call.outcome).or_default() += 1;
         }
     }
 }

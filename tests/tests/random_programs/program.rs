@@ -81,12 +81,15 @@ impl Program {
         let mut steps = Vec::new();
         for number in 0..rng.usize(2..=6) {
             // The first calls begin on different replicas and keys, so that they run side by side.
-            let (replica, key) = (number % replicas.len(), generator.keys[number % generator.keys.len()]);
+            let replica = number % replicas.len();
+            let key = generator.keys[number % generator.keys.len()];
             let at = ms(rng.choice([0, 0, 100, 300]).unwrap() * (number / 2) as u64);
             let action = Action::Call(generator.node(0, key));
             steps.push(Step { at, replica, action });
         }
-        steps.extend((0..rng.usize(0..=2)).map(|_| generator.fault(replicas.len())));
+        for _ in 0..rng.usize(0..=2) {
+            steps.push(generator.fault(replicas.len()));
+        }
         steps.sort_by_key(|step| step.at);
         Self { seed, replicas, steps }
     }
@@ -99,10 +102,8 @@ impl Generator {
         let mut nested = Vec::new();
         if depth < self.depth {
             for _ in 0..self.rng.choice([0, 1, 1, 1, 1, 2]).unwrap() {
-                let key = *self
-                    .rng
-                    .choice(if self.repeats_keys { &self.keys } else { &others })
-                    .unwrap();
+                let choices = if self.repeats_keys { &self.keys } else { &others };
+                let key = *self.rng.choice(choices).unwrap();
                 nested.push(self.node(depth + 1, key));
             }
         }
@@ -123,7 +124,8 @@ impl Generator {
 
     fn fault(&mut self, replicas: usize) -> Step {
         let rng = &mut self.rng;
-        let (at, grace) = (ms(rng.u64(0..25) * 100), ms(rng.choice([0, 1_000]).unwrap()));
+        let at = ms(rng.u64(0..25) * 100);
+        let grace = ms(rng.choice([0, 1_000]).unwrap());
         let (replica, action) = match rng.u8(..3) {
             0 => (0, Action::ForceRelease(*rng.choice(&self.keys).unwrap())),
             1 => (rng.usize(..replicas), Action::RestartWorker),
@@ -156,17 +158,27 @@ impl fmt::Display for Program {
 
 impl Node {
     fn write(&self, f: &mut fmt::Formatter<'_>, indent: usize) -> fmt::Result {
-        let details = [
-            self.is_enqueued.then(|| "enqueued".to_owned()),
-            self.shield.map(|limit| format!("shielded for {limit:?}")),
-            self.timeout.map(|timeout| format!("dropped after {timeout:?}")),
-            Some(format!("works for {:?}", self.work)),
-            (self.joins && self.nested.len() > 1).then(|| "joins".to_owned()),
-            self.fails.then(|| "fails".to_owned()),
-        ];
-        let details: Vec<_> = details.into_iter().flatten().collect();
-        writeln!(f, "{:indent$}{self}: {}", "", details.join(", "))?;
-        self.nested.iter().try_for_each(|node| node.write(f, indent + 4))
+        write!(f, "{:indent$}{self}: works for {:?}", "", self.work)?;
+        if self.is_enqueued {
+            write!(f, ", enqueued")?;
+        }
+        if let Some(limit) = self.shield {
+            write!(f, ", shielded for {limit:?}")?;
+        }
+        if let Some(timeout) = self.timeout {
+            write!(f, ", dropped after {timeout:?}")?;
+        }
+        if self.joins && self.nested.len() > 1 {
+            write!(f, ", joins")?;
+        }
+        if self.fails {
+            write!(f, ", fails")?;
+        }
+        writeln!(f)?;
+        for node in &self.nested {
+            node.write(f, indent + 4)?;
+        }
+        Ok(())
     }
 }
 

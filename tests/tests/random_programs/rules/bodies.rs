@@ -1,0 +1,130 @@
+//! When a body may start, be polled, and be dropped.
+
+use std::time::Duration;
+
+use crate::functions::Lock;
+use crate::history::{BodyState, History};
+
+impl History {
+    pub(crate) fn body_starts(&mut self, body: usize) {
+        let call = self.bodies[body].call;
+        match self.bodies[body].worker {
+            Some(worker) => self.job_starts(call, worker),
+            None => self.check(
+                self.calls[call].caller_left.is_none(),
+                "no body starts after its caller has left",
+            ),
+        }
+        self.check(
+            !self.shut_down.contains(&self.bodies[body].replica) || self.may_start_during_shutdown(body),
+            "only a nested body starts during a shutdown",
+        );
+        self.check_main_lock(body);
+        for lock in &self.calls[call].locks.clone() {
+            self.check(
+                !self.results.contains_key(&lock.key),
+                "no body runs for a cached result",
+            );
+            if !self.may_be_forced(call, &lock.key) && !self.may_reenter(call, lock) {
+                self.check_new_holder(body, lock);
+            }
+        }
+    }
+
+    fn may_start_during_shutdown(&self, body: usize) -> bool {
+        if self.bodies[body].worker.is_some() {
+            return false;
+        }
+        let call = self.call_of(body);
+        // A direct `"queue"` call may already have its lock while it asks for earlier jobs.
+        call.parent.is_some() || call.locks.iter().all(|lock| lock.has("queue"))
+    }
+
+    fn check_main_lock(&mut self, body: usize) {
+        // Of equal items, `max_by_key` returns the last. The main key is its attribute's first.
+        let locks = self.call_of(body).locks.iter().rev();
+        let main = locks.max_by_key(|lock| (lock.is_exclusive(), lock.attribute)).unwrap();
+        let lease = &self.bodies[body].lease;
+        self.check(
+            lease.key().as_str() == main.key && lease.fence_of(&main.key) == Some(lease.fence()),
+            "`key` and `fence` are those of the lowest exclusive lock",
+        );
+    }
+
+    fn check_new_holder(&mut self, body: usize, lock: &Lock) {
+        let key = &lock.key;
+        let fence = self.bodies[body].lease.fence_of(key);
+        let mut holders = 1;
+        let mut is_compatible = true;
+        let mut rises = fence.is_some();
+        for earlier in 0..body {
+            let call = self.bodies[earlier].call;
+            let Some(theirs) = self.calls[call].lock(key) else {
+                continue;
+            };
+            if self.is_holding(earlier) && !self.may_be_forced(call, key) {
+                holders += 1;
+                is_compatible &= theirs.capacity() == lock.capacity();
+            }
+            if lock.is_exclusive() || theirs.is_exclusive() {
+                rises &= self.bodies[earlier].lease.fence_of(key) < fence;
+            }
+        }
+        // A lease that is held now was also held while the others were looked at.
+        if self.is_holding(body) {
+            self.check(
+                is_compatible && holders <= lock.capacity(),
+                "incompatible leases never overlap",
+            );
+            self.check(rises, "fencing tokens rise");
+        }
+    }
+
+    pub(crate) fn body_is_polled(&mut self, body: usize) {
+        self.check(
+            self.has_real_clock || !self.must_stop(body),
+            "no body is polled without its lease",
+        );
+    }
+
+    /// Finds out who has dropped a body that has not finished.
+    pub(crate) fn body_is_dropped(&mut self, body: usize) -> BodyState {
+        let is_lost = self.must_stop(body);
+        let is_abandoned = self.is_abandoned(body);
+        self.check(is_lost || is_abandoned, "no body is dropped without a cause");
+
+        let call = self.call_of(body);
+        let is_cancelled = if call.node.shield.is_some() {
+            // A shield that has nothing to protect drops its body at once.
+            !self.has_own_lease(body) && !call.has("compensate") && !is_lost
+        } else {
+            let parent = call.parent.map(|parent| self.bodies[parent].state);
+            self.bodies[body].worker.is_none() && (call.has_timed_out || parent == Some(BodyState::Cancelled))
+        };
+        if is_cancelled {
+            BodyState::Cancelled
+        } else {
+            BodyState::Stopped
+        }
+    }
+
+    /// Returns true if the body's worker has stopped, or if its caller has left and no shield
+    /// protects it any more.
+    fn is_abandoned(&self, body: usize) -> bool {
+        if let Some(worker) = self.bodies[body].worker {
+            return self.stopped.contains(&worker) || self.shut_down.contains(&worker.replica);
+        }
+        let call = self.call_of(body);
+        let protected_for = match call.node.shield {
+            // A shield protects only the leases that were acquired inside it.
+            Some(limit) if self.has_own_lease(body) => limit,
+            _ => Duration::ZERO,
+        };
+        call.caller_left.is_some_and(|left| left.elapsed() >= protected_for)
+    }
+
+    fn has_own_lease(&self, body: usize) -> bool {
+        let call = self.bodies[body].call;
+        self.calls[call].locks.iter().any(|lock| !self.may_reenter(call, lock))
+    }
+}

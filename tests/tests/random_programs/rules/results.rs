@@ -1,0 +1,124 @@
+//! What a call may return.
+
+use lock_runtime::LockError;
+
+use crate::functions::{Error, Reply};
+use crate::history::{BodyState, Compensation, History, Outcome};
+
+impl History {
+    pub(crate) fn call_returns(&mut self, call: usize, result: &Result<Reply, Error>) {
+        let outcome = self.outcome_of(call, result);
+        self.calls[call].outcome = outcome;
+        let fits = match result {
+            Ok(reply) => self.reply_fits(call, reply),
+            Err(Error::Body) => self.has_ended_as(call, BodyState::Failed),
+            Err(Error::Lock(error)) if error.is_lost() => self.loss_fits(call, error),
+            Err(Error::Lock(error)) => self.direct_body(call).is_none() && self.refusal_has_cause(call, error),
+        };
+        self.check(fits, "the result fits what the body did");
+        match result {
+            Ok(Reply::Value(value)) => self.value_is_returned(call, *value),
+            Err(Error::Lock(error)) if error.is_deadlock() => self.deadlock_is_reported(call, key_of(error)),
+            _ => {}
+        }
+    }
+
+    fn outcome_of(&self, call: usize, result: &Result<Reply, Error>) -> Outcome {
+        match result {
+            Ok(Reply::Value(value)) if self.direct_body(call) == Some(*value) => Outcome::Succeeded,
+            Ok(Reply::Value(_)) => Outcome::Cached,
+            Ok(Reply::Compensated) => Outcome::Compensated,
+            Ok(Reply::Skipped) => Outcome::Skipped,
+            Ok(Reply::Queued(_)) => Outcome::Queued,
+            Err(Error::Body) => Outcome::Failed,
+            Err(Error::Lock(error)) if error.is_lost() => Outcome::Lost,
+            Err(Error::Lock(error)) if error.is_deadlock() => Outcome::Deadlock,
+            Err(Error::Lock(error)) if error.is_conflict() => Outcome::Conflict,
+            Err(Error::Lock(error)) if error.is_reentered() => Outcome::Reentered,
+            Err(Error::Lock(LockError::ShutDown { .. })) => Outcome::ShutDown,
+            Err(Error::Lock(error)) if error.is_unavailable() => Outcome::Unavailable,
+            Err(Error::Lock(_)) => Outcome::OtherError,
+        }
+    }
+
+    fn reply_fits(&self, call: usize, reply: &Reply) -> bool {
+        match (reply, self.direct_body(call)) {
+            (Reply::Value(value), Some(body)) => *value == body && self.has_ended_as(call, BodyState::Succeeded),
+            (Reply::Value(value), None) => {
+                let key = self.calls[call].once_key();
+                key.is_some() && key == self.call_of(*value).once_key()
+            }
+            (Reply::Compensated, Some(body)) => self.bodies[body].compensation == Compensation::Finished,
+            (Reply::Skipped, None) => {
+                let mut locks = self.calls[call].locks.iter();
+                locks.any(|lock| lock.has("skip") && self.has_rival(call, &lock.key))
+            }
+            (Reply::Queued(_), None) => true,
+            (Reply::Compensated, None) | (Reply::Skipped | Reply::Queued(_), Some(_)) => false,
+        }
+    }
+
+    /// Returns true if the call's body has ended in `state`, and was not compensated.
+    fn has_ended_as(&self, call: usize, state: BodyState) -> bool {
+        let Some(body) = self.direct_body(call) else {
+            return false;
+        };
+        self.bodies[body].state == state && self.bodies[body].compensation == Compensation::NotStarted
+    }
+
+    fn loss_fits(&self, call: usize, error: &LockError) -> bool {
+        if !self.may_lose(call, key_of(error)) {
+            return false;
+        }
+        if self.direct_body(call).is_none() {
+            return true;
+        }
+        let is_stopped = self.has_ended_as(call, BodyState::Stopped) || self.has_real_clock;
+        let handles_loss = self.calls[call].has("compensate") || self.calls[call].has("continue");
+        is_stopped && !handles_loss
+    }
+
+    /// Returns true if the program gives a cause for the refusal.
+    fn refusal_has_cause(&self, call: usize, error: &LockError) -> bool {
+        match self.calls[call].outcome {
+            Outcome::Deadlock | Outcome::Conflict => {
+                let key = key_of(error);
+                let lock = self.calls[call].lock(key);
+                let reports_conflicts = lock.is_some_and(|lock| !lock.has("skip") && !lock.has("queue"));
+                reports_conflicts && self.has_rival(call, key)
+            }
+            Outcome::Reentered => self.wants_lock_that_it_cannot_reenter(call),
+            Outcome::ShutDown => !self.shut_down.is_empty(),
+            Outcome::Unavailable => self.has_real_clock,
+            _ => false,
+        }
+    }
+
+    fn wants_lock_that_it_cannot_reenter(&self, call: usize) -> bool {
+        for lock in &self.calls[call].locks {
+            for body in self.ancestors(call) {
+                if let Some(outer) = self.call_of(body).lock(&lock.key)
+                    && !(lock.has("reentrant") && outer.is_exclusive())
+                {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    fn has_rival(&self, call: usize, key: &str) -> bool {
+        (0..self.calls.len()).any(|other| other != call && self.calls[other].lock(key).is_some())
+    }
+
+    fn value_is_returned(&mut self, call: usize, value: usize) {
+        if let Some(key) = self.calls[call].once_key() {
+            let first = *self.results.entry(key.to_owned()).or_insert(value);
+            self.check(first == value, "a repeat gets the first result");
+        }
+    }
+}
+
+fn key_of(error: &LockError) -> &str {
+    error.key().unwrap().as_str()
+}

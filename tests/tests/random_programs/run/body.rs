@@ -1,0 +1,104 @@
+//! The body and the compensation that all annotated functions share.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use lock_tests::common::{current_lease, ms};
+use tokio::time::sleep;
+
+use super::OnDrop;
+use super::replica::Replica;
+use crate::functions::{Error, Reply};
+use crate::history::{Body, BodyState, Compensation};
+use crate::program::Node;
+
+/// Does what the call's [`Node`] says, and tells the history of each poll and of a drop.
+pub(crate) async fn body(replica: &Replica, call: usize) -> Result<Reply, Error> {
+    let id = record_body(replica, call);
+    let node = Arc::clone(&replica.history().calls[call].node);
+    let mut work = pin!(work(replica, id, &node));
+    // Declared after the work, so that the nested calls see how this body has ended.
+    let _ends = OnDrop(|| {
+        let mut history = replica.history();
+        if history.bodies[id].state == BodyState::Running {
+            history.bodies[id].state = history.body_is_dropped(id);
+        }
+        let state = history.bodies[id].state;
+        history.note(format!("body {id} ends: {state:?}"));
+    });
+    let result = poll_fn(|context| {
+        replica.history().body_is_polled(id);
+        work.as_mut().poll(context)
+    })
+    .await;
+    replica.history().bodies[id].state = match result {
+        Ok(_) => BodyState::Succeeded,
+        Err(_) => BodyState::Failed,
+    };
+    result
+}
+
+fn record_body(replica: &Replica, call: usize) -> usize {
+    let lease = current_lease();
+    let mut history = replica.history();
+    let id = history.bodies.len();
+    history.note(format!(
+        "body {id} of call {call} starts, on worker {:?} with {lease:?}",
+        replica.worker
+    ));
+    history.bodies.push(Body {
+        call,
+        replica: replica.index,
+        worker: replica.worker,
+        lease,
+        state: BodyState::Running,
+        compensation: Compensation::NotStarted,
+    });
+    history.body_starts(id);
+    id
+}
+
+async fn work(replica: &Replica, body: usize, node: &Node) -> Result<Reply, Error> {
+    if !node.work.is_zero() {
+        sleep(node.work).await;
+    }
+    let mut calls = Vec::new();
+    for nested in &node.nested {
+        calls.push(replica.call(Arc::clone(nested), Some(body)));
+    }
+    if node.joins {
+        join_all(calls).await;
+    } else {
+        for call in calls {
+            call.await;
+        }
+    }
+    if node.fails {
+        Err(Error::Body)
+    } else {
+        Ok(Reply::Value(body))
+    }
+}
+
+/// The compensation of every function that has one.
+pub(crate) async fn undo(replica: &Replica, call: usize) -> Result<Reply, Error> {
+    replica
+        .history()
+        .note(format!("the compensation of call {call} starts"));
+    let Some(body) = replica.history().compensation_starts(call, replica.index) else {
+        return Ok(Reply::Compensated);
+    };
+    replica.history().bodies[body].compensation = Compensation::Started;
+    let locked = replica.own.lock(format!("undo:{body}")).run(sleep(ms(50))).await;
+    let mut history = replica.history();
+    history.note(format!("the compensation of call {call} ends: {locked:?}"));
+    let may_be_late = history.has_real_clock;
+    history.check(
+        locked.is_ok() || may_be_late,
+        "a compensation can take a lock, also during a shutdown",
+    );
+    history.bodies[body].compensation = Compensation::Finished;
+    Ok(Reply::Compensated)
+}

@@ -1,0 +1,163 @@
+//! Executes a program. All of its tasks share one thread, so the history has the true order.
+
+pub(crate) mod body;
+pub(crate) mod replica;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::{LockError, LockManager};
+use lock_tests::{Stopwatch, TIMEOUT, spawn};
+use tokio::time::{sleep, timeout};
+
+use self::replica::Replica;
+use crate::history::History;
+use crate::program::Program;
+use crate::rules::CHECK_INTERVAL;
+
+/// Longer than a deadlock may last.
+const DEFAULT_WAIT: Duration = Duration::from_secs(8);
+/// Shorter than the default ttl, which would hide a lock that nobody releases.
+const RELEASE_LIMIT: Duration = Duration::from_secs(10);
+const PROGRAM_LIMIT: Duration = Duration::from_secs(400);
+
+/// Programs connect one after the other. On a busy machine, simultaneous logins would all time out,
+/// and so would their retries.
+static CONNECTING: Mutex<()> = Mutex::new(());
+
+pub(crate) enum Setup {
+    /// With a paused clock.
+    InMemory,
+    Server(String),
+}
+
+pub(crate) fn run(program: &Program, setup: &Setup) -> History {
+    let has_real_clock = !matches!(setup, Setup::InMemory);
+    let history = History {
+        has_real_clock,
+        ..History::default()
+    };
+    let _subscriber = tracing::subscriber::set_default(history.traces.clone());
+    let history = Arc::new(Mutex::new(history));
+    // The library's jitter.
+    fastrand::seed(program.seed);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(!has_real_clock).build().unwrap();
+    let ended = catch_unwind(AssertUnwindSafe(|| {
+        let turn = has_real_clock.then(|| CONNECTING.lock());
+        let replicas = runtime.block_on(connect(program, setup, &history));
+        drop(turn);
+        runtime.block_on(async move { timeout(PROGRAM_LIMIT, execute(program, &replicas)).await })
+    }));
+    drop(runtime);
+    let mut history = std::mem::take(&mut *history.lock().unwrap_or_else(PoisonError::into_inner));
+    history.check(matches!(ended, Ok(Ok(()))), "nothing panics or hangs");
+    history
+}
+
+async fn connect(program: &Program, setup: &Setup, history: &Arc<Mutex<History>>) -> Vec<Replica> {
+    let url = match setup {
+        Setup::InMemory => format!("memory://program-{}", program.seed),
+        Setup::Server(url) => url.clone(),
+    };
+    let builder = LockManager::builder()
+        .url(url)
+        .default_wait(DEFAULT_WAIT)
+        .namespace(format!("program-{}:", program.seed));
+    let mut managers = Vec::new();
+    for index in 0..program.replicas.len() {
+        let connect = async || builder.clone().owner(format!("replica-{index}")).connect().await;
+        managers.push(when_available(connect).await);
+    }
+    (0..managers.len())
+        .map(|index| Replica::new(index, &managers, Arc::clone(history)))
+        .collect()
+}
+
+/// Repeats a request that a busy machine has made time out.
+async fn when_available<T>(request: impl AsyncFn() -> Result<T, LockError>) -> T {
+    let stopwatch = Stopwatch::start();
+    loop {
+        match request().await {
+            Err(error) if error.is_unavailable() && stopwatch.elapsed() < TIMEOUT => sleep(CHECK_INTERVAL).await,
+            reply => return reply.unwrap(),
+        }
+    }
+}
+
+async fn execute(program: &Program, replicas: &[Replica]) {
+    // No program shuts this one down.
+    let first = &replicas[0];
+    first.history().note("the program starts".to_owned());
+    let mut workers = Vec::new();
+    for (replica, slots) in replicas.iter().zip(&program.replicas) {
+        workers.push(spawn(replica.clone().work(*slots)));
+    }
+    let mut steps = Vec::new();
+    for step in &program.steps {
+        steps.push(spawn(replicas[step.replica].clone().perform(step.clone())));
+    }
+
+    while !(steps.iter().all(|step| step.is_finished()) && is_idle(first).await) {
+        first.history().check_cycles();
+        if !first.history().cycles.is_empty() {
+            // One round trip of the slowest replica.
+            join_all(replicas.iter().map(|replica| replica.own.inspect("any"))).await;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+    check_jobs(first).await;
+    let is_free = until_free(first).await;
+    first.history().check(is_free, "no lock is left in the end");
+    first.history().check_compensations();
+
+    join_all(replicas.iter().map(|replica| replica.shut_down(Duration::ZERO))).await;
+    for task in steps.into_iter().chain(workers) {
+        task.await.unwrap();
+    }
+}
+
+/// Returns true if no call and no job is left.
+async fn is_idle(replica: &Replica) -> bool {
+    if replica.history().live_calls > 0 {
+        return false;
+    }
+    let events_before = replica.history().log.len();
+    let Ok(jobs) = replica.own.queue().counts().await else {
+        return false;
+    };
+    jobs.due + jobs.running + jobs.retrying == 0 && replica.history().log.len() == events_before
+}
+
+async fn check_jobs(replica: &Replica) {
+    let tickets: Vec<_> = replica.history().calls.iter().map(|call| call.ticket).collect();
+    for (call, ticket) in tickets.into_iter().enumerate() {
+        let Some(ticket) = ticket else { continue };
+        let outcome = when_available(async || replica.own.queue().wait(ticket).await).await;
+        replica.history().note(format!("the job of call {call} is {outcome:?}"));
+        replica.history().job_ends(call, &outcome);
+    }
+}
+
+/// Returns false if a lock is still held after [`RELEASE_LIMIT`].
+async fn until_free(replica: &Replica) -> bool {
+    let stopwatch = Stopwatch::start();
+    while let Some(holder) = replica.own.holders("").next().await {
+        if stopwatch.elapsed() > RELEASE_LIMIT {
+            replica.history().note(format!("{holder:?}"));
+            return false;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+    true
+}
+
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}

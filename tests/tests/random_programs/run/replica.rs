@@ -1,0 +1,160 @@
+//! [`Replica`]: performs the steps of a program, and runs its jobs.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use lock_runtime::{LockManager, shield};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::OnDrop;
+use crate::functions::{Arguments, Error, Reply};
+use crate::history::{Call, ForcedRelease, History, Outcome, WorkerId};
+use crate::program::{Action, Node, Step};
+
+const WORKER_GRACE: Duration = Duration::from_millis(700);
+
+/// Stands for one process.
+#[derive(Clone)]
+pub(crate) struct Replica {
+    pub(super) index: usize,
+    pub(crate) own: LockManager,
+    /// The next replica's manager, for a function that has two.
+    pub(crate) other: LockManager,
+    /// `Some` in the value that a worker passes to its jobs.
+    pub(super) worker: Option<WorkerId>,
+    restart_worker: Arc<Notify>,
+    history: Arc<Mutex<History>>,
+}
+
+impl Replica {
+    pub(super) fn new(index: usize, managers: &[LockManager], history: Arc<Mutex<History>>) -> Self {
+        Self {
+            index,
+            own: managers[index].clone(),
+            other: managers[(index + 1) % managers.len()].clone(),
+            worker: None,
+            restart_worker: Arc::default(),
+            history,
+        }
+    }
+
+    pub(super) fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) async fn perform(self, step: Step) {
+        sleep(step.at).await;
+        match step.action {
+            Action::Call(node) => self.call(node, None).await,
+            Action::ForceRelease(key) => self.force_release(key).await,
+            Action::RestartWorker => self.restart_worker.notify_one(),
+            Action::Shutdown { grace } => self.shut_down(grace).await,
+        }
+    }
+
+    async fn force_release(&self, key: char) {
+        let index = self.history().forced.len();
+        self.history().forced.push(ForcedRelease {
+            key: key.to_string(),
+            confirmed: None,
+        });
+        let released = self.own.force_release(key.to_string()).await;
+        if released.is_ok() {
+            self.history().forced[index].confirmed = Some(Instant::now());
+        }
+        self.history().note(format!("{key} is released by force: {released:?}"));
+    }
+
+    pub(super) async fn shut_down(&self, grace: Duration) {
+        self.history().note(format!("replica {} shuts down", self.index));
+        self.history().shut_down.insert(self.index);
+        self.own.shutdown(grace).await;
+    }
+
+    /// Runs one worker after the other, until the shutdown.
+    pub(super) async fn work(self, slots: usize) {
+        let mut id = WorkerId {
+            replica: self.index,
+            restarts: 0,
+        };
+        while !self.history().shut_down.contains(&self.index) {
+            let stop = async {
+                self.restart_worker.notified().await;
+                self.history().note(format!("{id:?} stops"));
+                self.history().stopped.insert(id);
+            };
+            let state = Self {
+                worker: Some(id),
+                ..self.clone()
+            };
+            let worker = self.own.worker().state(state).concurrency(slots).grace(WORKER_GRACE);
+            worker.run_until(stop).await.unwrap();
+            id.restarts += 1;
+        }
+    }
+
+    /// Makes a call as `node` says. The future is boxed, because bodies make calls too.
+    pub(super) fn call(&self, node: Arc<Node>, parent: Option<usize>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let id = self.record_call(&node, parent);
+            let caller = Self {
+                worker: None,
+                ..self.clone()
+            };
+            let call = caller.invoke(id, Arc::clone(&node));
+            let mut call: BoxFuture<'_, ()> = match node.shield {
+                Some(limit) => Box::pin(shield(call).limit(limit)),
+                None => Box::pin(call),
+            };
+            // Declared after the call, so that the history has this by the time the call is dropped.
+            let _leaves = OnDrop(|| {
+                self.history().note(format!("the caller of call {id} leaves"));
+                self.history().calls[id].caller_left = Some(Instant::now());
+            });
+            let ended = timeout(node.timeout.unwrap_or(Duration::MAX), &mut call).await;
+            self.history().calls[id].has_timed_out = ended.is_err();
+        })
+    }
+
+    fn record_call(&self, node: &Arc<Node>, parent: Option<usize>) -> usize {
+        let mut history = self.history();
+        let id = history.calls.len();
+        history.note(format!(
+            "call {id} is {node}, on replica {} in body {parent:?}",
+            self.index
+        ));
+        history.calls.push(Call {
+            node: Arc::clone(node),
+            locks: node.function.locks(node.keys),
+            parent,
+            began: Instant::now(),
+            caller_left: None,
+            has_timed_out: false,
+            ticket: None,
+            outcome: Outcome::NotReturned,
+        });
+        id
+    }
+
+    async fn invoke(self, id: usize, node: Arc<Node>) {
+        self.history().live_calls += 1;
+        let _ends = OnDrop(|| self.history().live_calls -= 1);
+        let [a, b] = node.keys;
+        let call = (node.function.call)(&self, Arguments { id, a, b });
+        let result = if node.is_enqueued {
+            let ticket = self.own.queue().enqueue(call).await;
+            ticket.map(Reply::Queued).map_err(Error::from)
+        } else {
+            call.await
+        };
+        let mut history = self.history();
+        let shown = result.as_ref().map_err(Error::to_string);
+        history.note(format!("call {id} returns {shown:?}"));
+        history.call_returns(id, &result);
+        if let Ok(Reply::Queued(ticket)) = result {
+            history.calls[id].ticket = Some(ticket);
+        }
+    }
+}
