@@ -10,10 +10,13 @@ impl History {
         let call = self.bodies[body].call;
         match self.bodies[body].worker {
             Some(worker) => self.job_starts(call, worker),
-            None => self.check(
-                self.calls[call].caller_left.is_none(),
-                "no body starts after its caller has left",
-            ),
+            None => {
+                self.check(
+                    self.calls[call].caller_left.is_none(),
+                    "no body starts after its caller has left",
+                );
+                self.check_grants_are_logged(call);
+            }
         }
         self.check(
             !self.shut_down.contains(&self.bodies[body].replica) || self.may_start_during_shutdown(body),

@@ -9,42 +9,102 @@ use crate::history::History;
 /// a round trip lie between two. A count stays right on a busy machine.
 const CHECKS_PER_DEADLOCK: u32 = 20;
 
+/// A call that waits for the keys of one attribute.
+struct Wait {
+    call: usize,
+    /// The exclusive keys of its upper attributes, and of the bodies around it.
+    held: Vec<String>,
+    wanted: Vec<String>,
+}
+
 impl History {
     /// Call this at each interval.
     pub(crate) fn check_cycles(&mut self) {
-        let waiting: Vec<_> = (0..self.calls.len()).filter(|call| self.is_waiting(*call)).collect();
+        let waiting = (0..self.calls.len()).filter(|call| self.is_waiting(*call));
+        let waits: Vec<_> = waiting.map(|call| self.wait_of(call)).collect();
         let mut cycles = BTreeMap::new();
-        for &one in &waiting {
-            for &other in &waiting {
-                if one < other && self.blocks(one, other) && self.blocks(other, one) {
-                    let age = self.cycles.get(&(one, other)).map_or(0, |age| age + 1);
+        for (index, one) in waits.iter().enumerate() {
+            for other in &waits[index + 1..] {
+                if self.blocks(one, other) && self.blocks(other, one) {
+                    let pair = (one.call, other.call);
+                    let age = self.cycles.get(&pair).map_or(0, |age| age + 1);
                     self.check(
                         age <= CHECKS_PER_DEADLOCK,
                         "a cycle of two exclusive locks is found in time",
                     );
-                    cycles.insert((one, other), age);
+                    cycles.insert(pair, age);
                 }
             }
         }
         self.cycles = cycles;
     }
 
+    /// Returns true if the call has no body yet, and is still polled.
     fn is_waiting(&self, call: usize) -> bool {
-        self.calls[call].caller_left.is_none() && self.direct_body(call).is_none()
+        self.calls[call].caller_left.is_none()
+            && self.direct_body(call).is_none()
+            && !self.surrounding(call).into_iter().any(|body| self.must_stop(body))
     }
 
-    /// Returns true if a body around the call `holder` has an exclusive lock that `waiter` wants
-    /// first. From outside, nobody can see which of its lower locks a call waits for.
-    fn blocks(&self, holder: usize, waiter: usize) -> bool {
-        self.calls[waiter].locks.iter().any(|lock| {
-            let is_awaited = lock.attribute == 0 && lock.has("retry\"") && !self.ancestor_has(waiter, &lock.key);
-            is_awaited && self.holds_while_waiting(holder, &lock.key)
-        })
+    /// Returns true if `waiter` waits for a lock that `holder` keeps exclusively while it waits.
+    fn blocks(&self, holder: &Wait, waiter: &Wait) -> bool {
+        waiter
+            .wanted
+            .iter()
+            .any(|key| holder.held.contains(key) && !self.may_be_forced(holder.call, key))
     }
 
-    fn holds_while_waiting(&self, call: usize, key: &str) -> bool {
-        let holds = |body| self.call_of(body).lock(key).is_some_and(Lock::is_exclusive) && self.is_holding(body);
-        !self.may_be_forced(call, key) && self.surrounding(call).into_iter().any(holds)
+    fn wait_of(&self, call: usize) -> Wait {
+        let locks = &self.calls[call].locks;
+        let acquired = self.acquired_attributes(call);
+        let mut held = Vec::new();
+        let mut wanted = Vec::new();
+        for lock in locks.iter().filter(|lock| !self.ancestor_has(call, &lock.key)) {
+            if lock.attribute < acquired && lock.is_exclusive() {
+                held.push(lock.key.clone());
+            } else if lock.attribute == acquired && lock.has("retry\"") {
+                wanted.push(lock.key.clone());
+            }
+        }
+        for body in self.surrounding(call) {
+            for lock in &self.call_of(body).locks {
+                if lock.is_exclusive() && self.is_holding(body) {
+                    held.push(lock.key.clone());
+                }
+            }
+        }
+        Wait { call, held, wanted }
+    }
+
+    /// Returns how many attributes, from the top, a call without a body has passed. Only the
+    /// library's log shows that.
+    fn acquired_attributes(&self, call: usize) -> usize {
+        let locks = &self.calls[call].locks;
+        let last = locks.last().unwrap().attribute;
+        for attribute in 0..last {
+            // The log names an attribute's first key.
+            let lock = locks.iter().find(|lock| lock.attribute == attribute).unwrap();
+            if !self.may_reenter(call, lock) && !self.has_logged_grant(call, &lock.key) {
+                return attribute;
+            }
+        }
+        last
+    }
+
+    fn has_logged_grant(&self, call: usize, key: &str) -> bool {
+        let grants = self.traces.events(|event| {
+            let innermost_call = event.spans.iter().rfind(|(name, _)| *name == "call");
+            event.fields.say("lock acquired")
+                && event.fields.get("key") == key
+                && innermost_call.is_some_and(|(_, fields)| fields.get("id") == call.to_string())
+        });
+        !grants.is_empty()
+    }
+
+    /// If the log changed, no cycle through an upper lock would be seen any more.
+    pub(super) fn check_grants_are_logged(&mut self, call: usize) {
+        let last = self.calls[call].locks.last().unwrap().attribute;
+        self.check(self.acquired_attributes(call) == last, "each grant is logged");
     }
 
     /// The call has failed to end a deadlock, in which it waited for `key`.

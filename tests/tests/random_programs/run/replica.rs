@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use lock_runtime::{LockManager, shield};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::{Instrument, info_span};
 
 use super::OnDrop;
 use crate::functions::{Arguments, Error, Reply};
@@ -103,7 +104,8 @@ impl Replica {
                 worker: None,
                 ..self.clone()
             };
-            let call = caller.invoke(id, Arc::clone(&node));
+            // The span tells the rules which call an event of the library belongs to.
+            let call = caller.invoke(id, Arc::clone(&node)).instrument(info_span!("call", id));
             let mut call: BoxFuture<'_, ()> = match node.shield {
                 Some(limit) => Box::pin(shield(call).limit(limit)),
                 None => Box::pin(call),
