@@ -49,6 +49,9 @@ functions! {
     stack:
         own(key = "<call.a>", on_conflict = "retry")
         own(key = "<call.b>", on_conflict = "retry");
+    stack_brief_top:
+        own(key = "<call.a>", on_conflict = "retry", max_hold = "1s")
+        own(key = "<call.b>", on_conflict = "retry");
     stack_skips:
         own(key = "<call.a>", on_conflict = "retry", max_hold = "2s")
         own(key = "<call.b>", on_conflict = "skip");

@@ -109,6 +109,8 @@ pub(crate) struct Body {
     pub(crate) worker: Option<WorkerId>,
     pub(crate) lease: Lease,
     pub(crate) state: BodyState,
+    /// Whether a check has found that it must stop.
+    pub(crate) is_known_lost: bool,
     pub(crate) compensation: Compensation,
 }
 

@@ -90,6 +90,20 @@ impl History {
         );
     }
 
+    /// Call this at each interval. Nothing else may wake a body for a long time, so the loss must.
+    pub(crate) fn check_lost_bodies(&mut self) {
+        for body in 0..self.bodies.len() {
+            if self.bodies[body].state == BodyState::Running && self.must_stop(body) {
+                // A paused clock moves on to the next check only when every woken task has run.
+                self.check(
+                    !self.bodies[body].is_known_lost || self.has_real_clock,
+                    "a body is dropped as soon as one of its leases is lost",
+                );
+                self.bodies[body].is_known_lost = true;
+            }
+        }
+    }
+
     /// Finds out who has dropped a body that has not finished.
     pub(crate) fn body_is_dropped(&mut self, body: usize) -> BodyState {
         let is_lost = self.must_stop(body);

@@ -54,6 +54,7 @@ fn record_body(replica: &Replica, call: usize) -> usize {
         worker: replica.worker,
         lease,
         state: BodyState::Running,
+        is_known_lost: false,
         compensation: Compensation::NotStarted,
     });
     history.body_starts(id);

@@ -101,6 +101,7 @@ async fn execute(program: &Program, replicas: &[Replica]) {
     }
 
     while !(steps.iter().all(|step| step.is_finished()) && is_idle(first).await) {
+        first.history().check_lost_bodies();
         first.history().check_cycles();
         if !first.history().cycles.is_empty() {
             // One round trip of the slowest replica.
