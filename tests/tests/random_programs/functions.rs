@@ -185,6 +185,11 @@ impl Lock {
         self.options.contains(text)
     }
 
+    /// Returns the field of [`Replica`] that has the lock's manager.
+    pub(crate) fn manager(&self) -> &str {
+        plain_value(self.options, "manager").unwrap()
+    }
+
     pub(crate) fn is_exclusive(&self) -> bool {
         !self.has("shared") && !self.has("permits")
     }
@@ -204,7 +209,11 @@ fn value<'a>(options: &'a str, option: &str) -> Option<&'a str> {
     rest.split('=').nth(1)
 }
 
+/// Returns a value that has no comma.
+fn plain_value<'a>(options: &'a str, option: &str) -> Option<&'a str> {
+    value(options, option)?.split(',').next().map(str::trim)
+}
+
 fn number(options: &str, option: &str) -> Option<usize> {
-    let digits = value(options, option)?.split(',').next()?;
-    Some(digits.trim().parse().unwrap())
+    Some(plain_value(options, option)?.parse().unwrap())
 }

@@ -16,6 +16,7 @@ impl History {
                     "no body starts after its caller has left",
                 );
                 self.check_grants_are_logged(call);
+                self.check_reentry(body);
             }
         }
         self.check(

@@ -7,6 +7,7 @@ mod bodies;
 mod compensations;
 mod deadlocks;
 mod jobs;
+mod reentry;
 mod results;
 
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use lock_runtime::LockError;
 
-use crate::functions::{Error, Reply};
+use crate::functions::{Error, Lock, Reply};
 use crate::history::{BodyState, Compensation, History, Outcome};
 
 impl History {
@@ -20,6 +20,18 @@ impl History {
             Ok(Reply::Value(value)) => self.value_is_returned(call, *value),
             Err(Error::Lock(error)) if error.is_deadlock() => self.deadlock_is_reported(call, key_of(error)),
             _ => {}
+        }
+        if let Some(lock) = self.busy_lock(call, result).cloned() {
+            self.call_meets_holder(call, &lock);
+        }
+    }
+
+    /// Returns the lock that has made the call give up, because it was held.
+    fn busy_lock(&self, call: usize, result: &Result<Reply, Error>) -> Option<&Lock> {
+        match result {
+            Ok(Reply::Skipped) => self.calls[call].locks.iter().find(|lock| lock.has("skip")),
+            Err(Error::Lock(error)) if error.is_conflict() => self.calls[call].lock(key_of(error)),
+            _ => None,
         }
     }
 
