@@ -87,13 +87,13 @@ impl ActiveLeases {
         begin: Begin,
         request: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
-        let (runtime, mut request) = (
-            self.background.handle(),
-            boxed(self.context.tasks.track_future(request)),
-        );
+        let runtime = self.background.handle();
+        let mut request = boxed(self.context.tasks.track_future(request));
         if self.context.capabilities.is_in_process {
-            let output = unconstrained(&mut request).now_or_never();
-            output.map_or_else(|| Task::spawn(runtime, request), Task::Done)
+            match unconstrained(&mut request).now_or_never() {
+                Some(output) => Task::Done(output),
+                None => Task::spawn(runtime, request),
+            }
         } else if begin == Begin::InOrder || self.background.is_stopped() {
             Task::spawn(runtime, request)
         } else {

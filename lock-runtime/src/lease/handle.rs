@@ -83,7 +83,8 @@ impl LeaseHandle {
         telemetry: &Telemetry,
         started: BootInstant,
     ) -> Option<Self> {
-        let (context, clock) = (Arc::clone(&active_leases.context), active_leases.background.clock);
+        let context = Arc::clone(&active_leases.context);
+        let clock = active_leases.background.clock;
         let waited = || grant.granted_at.since(started);
         let telemetry = match options.lease.role {
             Role::Leader => telemetry.elected(grant.claim.key(), grant.fence, waited),

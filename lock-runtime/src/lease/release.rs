@@ -115,8 +115,8 @@ impl ActiveLeases {
             && !self.context.is_closed_to(Caller::Outside)
             && !ending.is_tied
             && !self.timer.may_be_lost(lease);
-        let pending = match lease.hand_offs.as_deref().filter(|_| may_hand_off) {
-            Some(budget) if self.waiters.hand_off(lease, budget) => PendingRelease::handed_off(),
+        let pending = match &lease.hand_offs {
+            Some(budget) if may_hand_off && self.waiters.hand_off(lease, budget) => PendingRelease::handed_off(),
             _ => start(self, lease, ending, until),
         };
         if lease.is_released() {
@@ -139,26 +139,35 @@ fn start(leases: &Arc<ActiveLeases>, lease: &Arc<LeaseInner>, ending: Ending, un
     if let Some(task) = start_with_result(leases, lease, ending.lost, begin) {
         return PendingRelease::until_answered(task);
     }
-    let keys = lease.claim.keys.all().iter().filter(|_| until == Until::Written);
-    let written: Vec<_> = keys.map(|_| Arc::default()).collect();
-    let (owned, keys) = (
-        (Arc::clone(leases), Arc::clone(lease), written.clone()),
-        &lease.claim.keys,
-    );
-    let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
-    let task = start_for(leases, keys, begin, async move {
-        let _in_flight = in_flight;
-        release(&owned.0, &owned.1, ending, begin, &owned.2).await
-    });
+    let keys = &lease.claim.keys;
+    let written: Vec<Arc<Notify>> = match until {
+        Until::Written => keys.all().iter().map(|_| Arc::default()).collect(),
+        Until::Answered => Vec::new(),
+    };
+    let request = {
+        let leases = Arc::clone(leases);
+        let lease = Arc::clone(lease);
+        let written = written.clone();
+        let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
+        async move {
+            let _in_flight = in_flight;
+            release(&leases, &lease, ending, begin, &written).await
+        }
+    };
+    let task = start_for(leases, keys, begin, request);
     PendingRelease { task, written }
 }
 
 /// Releases the locks and queue positions of a claim that never became a lease.
 pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
-    let (owned, keys) = (Arc::clone(leases), claim.keys.clone());
-    // The backend retries a release that fails.
-    let release =
-        async move { drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, &[]).await) };
+    let keys = claim.keys.clone();
+    let release = {
+        let leases = Arc::clone(leases);
+        async move {
+            // The backend retries a release that fails.
+            drop(release_each(&leases, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, &[]).await);
+        }
+    };
     drop(start_for(leases, &keys, Begin::InOrder, release));
 }
 
@@ -179,8 +188,13 @@ fn start_for<T: Send + 'static>(
     if leases.context.capabilities.is_in_process {
         return leases.start(begin, release);
     }
-    let guards = (leases.releases.begin(keys), thread_exit::begin_release());
-    leases.start(begin, release.inspect(move |_| drop(guards)))
+    let in_flight = leases.releases.begin(keys);
+    let delays_exit = thread_exit::begin_release();
+    let release = release.inspect(move |_| {
+        drop(in_flight);
+        drop(delays_exit);
+    });
+    leases.start(begin, release)
 }
 
 /// Starts a release that also caches the body's result. Returns `None` if there is no result.
@@ -197,21 +211,34 @@ fn start_with_result(
     // result.
     let held = lease.context.held_leases.token();
     let storing = Storing::begin(leases, lease);
-    let (keys, owned, lease) = (&lease.claim.keys, Arc::clone(leases), Arc::clone(lease));
+    let keys = &lease.claim.keys;
+    let owned_leases = Arc::clone(leases);
+    let lease = Arc::clone(lease);
     Some(start_for(leases, keys, begin, async move {
         // A release with a result names no successor, because most waiters only need the result. A
         // waiter without `once` gets its position from its own request.
-        drop(owned.waiters.wake(&lease.claim, lease.clock.now()));
-        let is_stored = store_result(&lease, &result, true, &owned.background).await;
+        drop(owned_leases.waiters.wake(&lease.claim, lease.clock.now()));
+        let is_stored = store_result(&lease, &result, Afterwards::Release, &owned_leases.background).await;
         drop(storing);
         if !is_stored {
             let mut claim = lease.claim.clone();
             claim.is_contended = true;
             // The reply cannot show a loss, because an unanswered attempt may have released the
             // lock. The backend retries a release that fails.
-            drop(release_each(&owned, &claim, lease.after_release(), lease.options.ttl, begin, &[]).await);
+            drop(
+                release_each(
+                    &owned_leases,
+                    &claim,
+                    lease.after_release(),
+                    lease.options.ttl,
+                    begin,
+                    &[],
+                )
+                .await,
+            );
         }
-        drop((held, in_flight));
+        drop(held);
+        drop(in_flight);
         ReleaseOutcome::after(lost)
     }))
 }
@@ -261,20 +288,18 @@ pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> O
         lease.report_not_cached("the manager was shut down before the body returned");
         return None;
     }
-    let (keys, lease, background) = (&lease.claim.keys, Arc::clone(lease), Arc::clone(&leases.background));
-    Some(PendingRelease::until_answered(start_for(
-        leases,
-        keys,
-        Begin::Here,
-        async move {
-            let is_stored = store_result(&lease, &result, false, &background).await;
-            // The release must not store the result again: it may have been deleted by then.
-            if let Some(pending) = lease.result.get().filter(|_| is_stored) {
-                *pending.record.lock() = None;
-            }
-            ReleaseOutcome::Released
-        },
-    )))
+    let keys = &lease.claim.keys;
+    let lease = Arc::clone(lease);
+    let background = Arc::clone(&leases.background);
+    let task = start_for(leases, keys, Begin::Here, async move {
+        let is_stored = store_result(&lease, &result, Afterwards::KeepLock, &background).await;
+        // The release must not store the result again: it may have been deleted by then.
+        if is_stored && let Some(pending) = lease.result.get() {
+            *pending.record.lock() = None;
+        }
+        ReleaseOutcome::Released
+    });
+    Some(PendingRelease::until_answered(task))
 }
 
 #[cfg(not(feature = "once"))]
@@ -282,24 +307,35 @@ pub(super) fn start_storing(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingR
     None
 }
 
-/// Caches the result, and releases the lock in the same request if `must_release` is set. Retries
-/// for up to one ttl. Returns false if all attempts failed.
+/// What the request that caches a result does to the lock.
+#[cfg(feature = "once")]
+#[derive(Clone, Copy)]
+enum Afterwards {
+    Release,
+    KeepLock,
+}
+
+/// Caches the result. Retries for up to one ttl. Returns false if all attempts failed.
 #[cfg(feature = "once")]
 async fn store_result(
     lease: &LeaseInner,
     result: &crate::once::record::NewResult,
-    must_release: bool,
+    afterwards: Afterwards,
     background: &Arc<crate::background::runtime::BackgroundRuntime>,
 ) -> bool {
     use crate::backend::{REPLY_TIMEOUT, StoreResult, retry_transient};
 
-    let (claim, ttl) = (&lease.claim, lease.options.ttl);
+    let claim = &lease.claim;
+    let ttl = lease.options.ttl;
     let Some(results) = &lease.context.capabilities.results else {
         return false;
     };
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
     let store = |timeout| {
-        let release = must_release.then(|| lease.after_release());
+        let release = match afterwards {
+            Afterwards::Release => Some(lease.after_release()),
+            Afterwards::KeepLock => None,
+        };
         results.store(
             StoreResult {
                 claim,
@@ -352,10 +388,10 @@ async fn release(
         Ok(Released::Missing) => LostReason::Missing,
         Ok(Released::Taken) => LostReason::Taken,
         Err(failure) => {
-            let (now, key) = (lease.clock.now(), Some(lease.key()));
+            let now = lease.clock.now();
             lease
                 .context
-                .backend_failed(now, &lease.telemetry, key, &failure.reason);
+                .backend_failed(now, &lease.telemetry, Some(lease.key()), &failure.reason);
             return ReleaseOutcome::Failed(failure);
         }
     };
@@ -378,22 +414,29 @@ async fn release_each(
     begin: Begin,
     written: &[Arc<Notify>],
 ) -> BackendResult<Released> {
-    let (backend, now) = (&leases.context.backend, leases.background.clock.now());
-    let release = |(index, part)| {
-        // A waiter that came after `begin` was chosen counts like one of another process.
-        let has_waiters = begin == Begin::InOrder;
+    let now = leases.background.clock.now();
+    let release = |index: usize, part| {
+        let successor = match begin {
+            Begin::InOrder => leases.waiters.wake(part, now),
+            // A waiter that came after `begin` was chosen counts like one of another process.
+            Begin::Here => None,
+        };
         let release = Release {
             after,
-            successor: has_waiters.then(|| leases.waiters.wake(part, now)).flatten(),
+            successor,
             written: written.get(index).cloned(),
         };
-        backend.release(part, release, ttl)
+        leases.context.backend.release(part, release, ttl)
     };
     if !claim.keys.are_several() {
-        return release((0, claim)).await;
+        return release(0, claim).await;
     }
     let parts = claim.parts();
-    let releases: Vec<_> = parts.iter().enumerate().map(release).collect();
+    let releases: Vec<_> = parts
+        .iter()
+        .enumerate()
+        .map(|(index, part)| release(index, part))
+        .collect();
     let mut worst = Released::Done;
     for reply in join_all(releases).await {
         let reply = reply?;

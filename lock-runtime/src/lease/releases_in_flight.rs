@@ -36,9 +36,13 @@ impl ReleasesInFlight {
     pub(super) fn begin(self: &Arc<Self>, keys: &Keys) -> ReleaseInFlight {
         let mut state = self.0.lock();
         state.last_number += 1;
-        let (releases, keys, number) = (Arc::clone(self), keys.clone(), state.last_number);
-        state.in_flight.extend(hashes(&keys).map(|hash| (hash, number)));
-        ReleaseInFlight { releases, keys, number }
+        let number = state.last_number;
+        state.in_flight.extend(hashes(keys).map(|hash| (hash, number)));
+        ReleaseInFlight {
+            releases: Arc::clone(self),
+            keys: keys.clone(),
+            number,
+        }
     }
 
     /// Returns the releases in flight for any of `keys`.

@@ -136,76 +136,116 @@ async fn run_loop(renewals: Renewals) {
     }
 }
 
+/// The reply for one key of a lease.
+struct KeyReply {
+    /// The index of the lease in its batch.
+    lease_index: usize,
+    /// The index of the key in its lease.
+    key_index: usize,
+    reply: BackendResult<Renewed>,
+}
+
 /// Renews the leases in one request. Each reply is applied as it arrives, so that a hung key or
 /// node does not delay the other leases.
 async fn renew_batch(mut batch: RenewalBatch) {
     let renewals = batch.renewals.clone();
-    let Renewals { clock, backend, .. } = &renewals;
+    // A lease leaves `batch` with its first result. It stays here, for a reply that comes late.
     let mut leases = batch.leases.clone();
     leases.retain(|_, lease| !lease.is_released());
-    let parts: Vec<_> = leases
-        .iter()
-        .map(|(index, lease)| (*index, lease, lease.claim.parts()))
-        .collect();
-    let (mut claims, mut lease_of, mut unconfirmed_keys) = (Vec::new(), Vec::new(), BTreeMap::new());
-    for (index, lease, parts) in &parts {
-        claims.extend(parts.iter().map(|part| (part, lease.options.ttl)));
-        lease_of.extend((0..parts.len()).map(|key_index| (*index, key_index)));
-        unconfirmed_keys.insert(*index, parts.len());
+
+    let parts: Vec<_> = leases.values().map(|lease| lease.claim.parts()).collect();
+    let mut claims = Vec::new();
+    // For each of `claims`, the index of its lease and of its key.
+    let mut origins = Vec::new();
+    let mut unconfirmed_keys = BTreeMap::new();
+    for ((&lease_index, lease), parts) in leases.iter().zip(&parts) {
+        for (key_index, part) in parts.iter().enumerate() {
+            claims.push((part, lease.options.ttl));
+            origins.push((lease_index, key_index));
+        }
+        unconfirmed_keys.insert(lease_index, parts.len());
     }
+
     // The new local deadline counts from `sent`. Read the clock before sending, so that this
     // deadline is never later than the lock's expiry on the server.
-    let sent = clock.now();
-    let retry_after = leases.values().map(|lease| renewals.retry_after(lease, sent)).min();
-    let (Some(retry_after), Some(last_deadline)) = (retry_after, leases.values().map(|lease| lease.deadline()).max())
-    else {
+    let sent = renewals.clock.now();
+    let Some(retry_after) = leases.values().map(|lease| renewals.retry_after(lease, sent)).min() else {
         return;
     };
-    let mut replies = backend
+    let last_deadline = leases.values().map(|lease| lease.deadline()).fold(sent, Ord::max);
+    let mut replies = renewals
+        .backend
         .renew(&claims, last_deadline.since(sent))
         .ready_chunks(claims.len());
-    let mut overdue = pin!(clock.sleep_until(sent.plus(retry_after)));
+    let mut overdue = pin!(renewals.clock.sleep_until(sent.plus(retry_after)));
     loop {
+        let mut results = Vec::new();
         // Both branches are cancel safe.
-        let results: Vec<_> = tokio::select! {
+        tokio::select! {
             biased;
             replies = replies.next() => {
                 let Some(replies) = replies else { return };
-                let replies = replies.into_iter().map(|(claim, reply)| (lease_of[claim], reply));
-                // A lease with several keys is extended only once all keys are confirmed. Any other
-                // reply applies at once.
-                let is_result = |((index, _), reply): &((usize, usize), BackendResult<Renewed>)| {
-                    !matches!(reply, Ok(Renewed::Extended))
-                        || *unconfirmed_keys.entry(*index).and_modify(|keys| *keys -= 1).or_default() == 0
-                };
-                replies.filter(is_result).collect()
+                for (claim_index, reply) in replies {
+                    let (lease_index, key_index) = origins[claim_index];
+                    // A lease with several keys is extended only once all keys are confirmed. Any
+                    // other reply applies at once.
+                    if matches!(reply, Ok(Renewed::Extended))
+                        && let Some(unconfirmed) = unconfirmed_keys.get_mut(&lease_index)
+                    {
+                        *unconfirmed -= 1;
+                        if *unconfirmed > 0 {
+                            continue;
+                        }
+                    }
+                    results.push(KeyReply { lease_index, key_index, reply });
+                }
             }
             // Treat overdue renewals as failed, so that they are retried. A late reply is still
             // applied, because the server may only be slow.
             () = &mut overdue, if !batch.leases.is_empty() => {
                 let reason = "the server did not reply to a lease renewal in time; check the server's load and the \
                     network";
-                batch.leases.keys().map(|index| ((*index, 0), Err(BackendError::unknown(reason)))).collect()
-            }
-        };
-        // Collects the leases that get their first result. Dropping it reschedules them.
-        let mut ended = RenewalBatch::new(&renewals);
-        let (mut late, mut applied) = (Vec::new(), Vec::new());
-        for ((index, key_index), reply) in results {
-            let first = batch.leases.remove_entry(&index);
-            let is_first = first.is_some();
-            ended.leases.extend(first);
-            let Some(lease) = leases.get(&index) else { continue };
-            late.extend((!is_first).then_some(lease));
-            // Ignore a late failure, because a retry may have succeeded in the meantime.
-            if is_first || failure_of(&reply).is_none() {
-                applied.push((lease, key_index, reply));
+                for &lease_index in batch.leases.keys() {
+                    let reply = Err(BackendError::unknown(reason));
+                    results.push(KeyReply { lease_index, key_index: 0, reply });
+                }
             }
         }
-        apply_replies(&renewals, sent, applied);
-        renewals.timer.update(late.iter().copied());
-        undo_if_released(&renewals, late);
+        apply_results(&mut batch, &leases, sent, results);
     }
+}
+
+/// Ends the renewal of each lease that gets its first result, and takes it out of `batch`.
+fn apply_results(
+    batch: &mut RenewalBatch,
+    leases: &BTreeMap<usize, Arc<LeaseInner>>,
+    sent: BootInstant,
+    results: Vec<KeyReply>,
+) {
+    // Dropping this batch reschedules its leases.
+    let mut ended = RenewalBatch::new(&batch.renewals);
+    let mut answered_late = Vec::new();
+    let mut replies = Vec::new();
+    for result in results {
+        let Some(lease) = leases.get(&result.lease_index) else {
+            // The lease was released before the request.
+            ended.leases.extend(batch.leases.remove_entry(&result.lease_index));
+            continue;
+        };
+        if let Some(entry) = batch.leases.remove(&result.lease_index) {
+            ended.leases.insert(result.lease_index, entry);
+        } else {
+            answered_late.push(lease);
+            // Ignore a late failure, because a retry may have succeeded in the meantime.
+            if failure_of(&result.reply).is_some() {
+                continue;
+            }
+        }
+        replies.push((lease, result));
+    }
+    apply_replies(&batch.renewals, sent, replies);
+    batch.renewals.timer.update(answered_late.iter().copied());
+    undo_if_released(&batch.renewals, answered_late);
 }
 
 /// Returns why a renewal failed. Returns `None` for `WrongType`, which means that the key was
@@ -215,18 +255,19 @@ fn failure_of(reply: &BackendResult<Renewed>) -> Option<&str> {
     (failure.kind != BackendErrorKind::WrongType).then_some(&failure.reason)
 }
 
-/// Each reply comes with its lease, and with the index of its key in that lease.
-fn apply_replies(
-    renewals: &Renewals,
-    sent: BootInstant,
-    replies: Vec<(&Arc<LeaseInner>, usize, BackendResult<Renewed>)>,
-) {
-    let (now, mut failed, mut answered) = (renewals.clock.now(), None, None);
-    // Skip released leases: the release may have reached the server before the renewal.
-    for (lease, key_index, reply) in replies.into_iter().filter(|(lease, ..)| !lease.is_released()) {
+fn apply_replies(renewals: &Renewals, sent: BootInstant, replies: Vec<(&Arc<LeaseInner>, KeyReply)>) {
+    let now = renewals.clock.now();
+    let mut first_failure = None;
+    let mut last_answered = None;
+    for (lease, KeyReply { key_index, reply, .. }) in replies {
+        // The release may have reached the server before the renewal.
+        if lease.is_released() {
+            continue;
+        }
         match failure_of(&reply) {
-            Some(reason) => failed = failed.or_else(|| Some((lease, reason.to_owned()))),
-            None => answered = Some(lease),
+            Some(reason) if first_failure.is_none() => first_failure = Some((lease, reason.to_owned())),
+            Some(_) => {}
+            None => last_answered = Some(lease),
         }
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken));
         lease.apply_reply(sent, key_index, reply);
@@ -236,13 +277,12 @@ fn apply_replies(
     }
     // Log the outage only after the loop, so that the number of failing leases in the log line
     // includes all of these.
-    match (failed, answered) {
-        (Some((lease, reason)), _) => {
-            let key = Some(lease.key());
-            lease.context.backend_failed(now, &lease.telemetry, key, &reason);
-        }
-        (None, Some(lease)) => lease.context.backend_replied(now, &lease.telemetry),
-        (None, None) => {}
+    if let Some((lease, reason)) = first_failure {
+        lease
+            .context
+            .backend_failed(now, &lease.telemetry, Some(lease.key()), &reason);
+    } else if let Some(lease) = last_answered {
+        lease.context.backend_replied(now, &lease.telemetry);
     }
 }
 
@@ -302,12 +342,14 @@ pub(super) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     let Some(first_release) = lease.first_release.clone() else {
         return;
     };
-    let (tasks, lease) = (&lease.context.tasks, Arc::clone(lease));
+    let tasks = &lease.context.tasks;
+    let lease = Arc::clone(lease);
     background.spawn(tasks.track_future(async move {
         // If this release overtook the first one, that would report the lease as lost, or cache its
         // result after the lock is free.
         first_release.cancelled().await;
-        let (backend, parts) = (&lease.context.backend, lease.claim.parts());
+        let backend = &lease.context.backend;
+        let parts = lease.claim.parts();
         let release = |part| backend.release(part, Release::new(lease.after_release()), lease.options.ttl);
         // The backend retries a release that fails.
         drop(join_all(parts.iter().map(release).collect::<Vec<_>>()).await);
@@ -477,7 +519,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn released_lease_is_not_renewed() {
         let (backend, manager) = MockBackend::default().manager();
-        let (one, two) = (lease(&manager, &long_options()), lease(&manager, &long_options()));
+        let one = lease(&manager, &long_options());
+        let two = lease(&manager, &long_options());
         assert!(one.start_release().is_some());
         let background = Arc::clone(&active_leases(&manager).background);
         let renewals = Renewals {
@@ -520,7 +563,8 @@ mod tests {
     async fn simultaneous_leases_are_renewed_in_few_staggered_batches() {
         const MANY: usize = 2_000;
         let (backend, manager) = MockBackend::default().manager();
-        let (began, period) = (Instant::now(), SECOND * 10);
+        let began = Instant::now();
+        let period = SECOND * 10;
         let options = CallOptions::fail().ttl(period * 3).renew_every(period);
         let leases: Vec<_> = (0..MANY).map(|_| lease(&manager, &options)).collect();
         sleep(period + ms(1)).await;
@@ -542,7 +586,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn renewals_of_simultaneous_leases_spread_over_period() {
         let (backend, manager) = MockBackend::default().manager();
-        let (began, period) = (Instant::now(), SECOND);
+        let began = Instant::now();
+        let period = SECOND;
         let options = CallOptions::fail().ttl(period * 3).renew_every(period);
         let _holds: Vec<_> = (0..500).map(|_| lease(&manager, &options)).collect();
         sleep(period * 200).await;

@@ -32,7 +32,8 @@ async fn extend_does_not_count_renewal_sent_before_it() {
 async fn extend_fails_after_three_seconds_if_backend_hangs() {
     let (backend, manager) = MockBackend::default().manager();
     *backend.renewal_takes.lock().unwrap() = LONG;
-    let (held, began) = (Lease::new(lease(&manager, &CallOptions::fail())), Instant::now());
+    let held = Lease::new(lease(&manager, &CallOptions::fail()));
+    let began = Instant::now();
     assert!(held.extend().await.unwrap_err().is_unavailable());
     assert!((ms(3_000)..=ms(5_000)).contains(&began.elapsed()) && held.is_held());
 }
@@ -95,8 +96,10 @@ async fn stopped_manager_renews_no_lease() {
 
 #[test]
 fn two_releases_of_one_key_are_tracked_separately() {
-    let (releases, keys) = (Arc::<ReleasesInFlight>::default(), Key::from("k").into());
-    let (first, _second) = (releases.begin(&keys), releases.begin(&keys));
+    let releases = Arc::<ReleasesInFlight>::default();
+    let keys = Key::from("k").into();
+    let first = releases.begin(&keys);
+    let _second = releases.begin(&keys);
     drop(first);
     assert_eq!(releases.of(&keys).len(), 1);
 }
