@@ -138,8 +138,11 @@ impl JobCall {
         is_transient: fn(&R::Error) -> bool,
     ) -> impl Future + use<'a, R> {
         let error = output.as_deref().and_then(R::error);
-        let failed_for_good = self.job.as_ref().filter(|_| error.is_some_and(|it| !is_transient(it)));
-        OptionFuture::from(failed_for_good.map(|job| job.runner().record_permanent_error()))
+        let recording = match (&self.job, error) {
+            (Some(job), Some(error)) if !is_transient(error) => Some(job.runner().record_permanent_error()),
+            _ => None,
+        };
+        OptionFuture::from(recording)
     }
 
     /// Like [`Call::output`].

@@ -93,7 +93,8 @@ impl WorkerContext {
 /// If this future is dropped, the body is dropped first, then the lock is released, and finally the
 /// job is returned to the queue.
 pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
-    let (manager, job) = (&context.manager.0.context, &turn.job);
+    let manager = &context.manager.0.context;
+    let job = &turn.job;
     let payload = Payload::decode(&job.payload);
     let span = telemetry::run_span(manager, payload.as_ref().ok(), job);
     let work = async {
@@ -116,7 +117,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
 }
 
 async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payload) -> JobResult {
-    let (job, path) = (&turn.job, &payload.function);
+    let job = &turn.job;
+    let path = &payload.function;
     if !turn.has_slot() {
         return JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),

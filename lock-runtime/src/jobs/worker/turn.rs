@@ -34,7 +34,8 @@ const SLOT_TIMEOUT: Duration = Duration::from_millis(700);
 const FIRST_TRY_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The bounds of the delay after which a job comes back that had to stop waiting, before jitter.
-const RETURN_DELAY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(7_500));
+const MIN_RETURN_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETURN_DELAY: Duration = Duration::from_millis(7_500);
 
 /// One job lease in a worker.
 pub(super) struct Turn {
@@ -50,6 +51,13 @@ pub(super) struct Turn {
     is_stopped: AtomicBool,
     /// True if a retry cannot help.
     has_permanent_error: AtomicBool,
+}
+
+/// How a job has got its top lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Arrival {
+    AtOnce,
+    AfterParking,
 }
 
 impl Turn {
@@ -90,47 +98,66 @@ impl Turn {
     }
 
     async fn begin(&self, top: &Attribute, lower: &mut [Attribute]) -> Result<Body, RunReport> {
-        lower.iter().try_for_each(Attribute::check)?;
-        let (job, options) = (&self.job, top.options.for_job(self.job.age));
-        let (lock, is_parked) = self.acquire_top(top.only_key()?, options).await?;
-        let (slot_timeout, mut hold) = (slot_timeout(&lock.inner().options), Hold::from(lock));
-        let has_lower = !lower.is_empty();
-        let rest = async {
-            self.acquire_slot(slot_timeout).await?;
-            // The job waits for its lower locks in its slot, so it counts as running. But after a
-            // suspect job's start, the death of its worker would use an attempt.
-            if is_parked && has_lower && !job.is_suspect {
-                self.confirm_start().await?;
-            }
-            if has_lower {
-                self.acquire_all_lower(lower, &mut hold).await?;
-            }
-            // The job lease must be valid while the lock is held. Otherwise the job may have been
-            // cancelled, or another worker may have run it and its successor.
-            let may_be_gone = is_parked || !self.lease.is_fresh();
-            // The server must also learn of a start that uses an attempt, or that ends coalescing.
-            if may_be_gone || job.is_suspect || job.coalesces {
-                self.confirm_start().await?;
-            }
-            // Before the check, so that a worker that stops later finds the lease.
-            if let Some(lease) = hold.lease() {
-                self.lock.get_or_init(|| (lease.clone(), options.on_lost));
-            }
-            if self.is_worker_stopping() {
-                Err(self.returned())
-            } else {
-                Ok(())
-            }
-        };
-        rest.await.inspect_err(|_| hold.release_in_background())?;
-        if job.is_suspect {
-            super::telemetry::repeated(&self.manager.0.context, job);
+        for attribute in lower.iter() {
+            attribute.check()?;
         }
-        Body::begin(hold, &options).map_err(|lost| if has_lower { self.returned() } else { lost.into() })
+        let options = top.options.for_job(self.job.age);
+        let (lock, arrival) = self.acquire_top(top.only_key()?, options).await?;
+        let slot_timeout = slot_timeout(&lock.inner().options);
+        let mut hold = Hold::from(lock);
+        if let Err(report) = self.acquire_rest(lower, &mut hold, arrival, slot_timeout).await {
+            hold.release_in_background();
+            return Err(report);
+        }
+        // Before the check, so that a worker that stops later finds the lease.
+        if let Some(lease) = hold.lease() {
+            self.lock.get_or_init(|| (lease.clone(), options.on_lost));
+        }
+        if self.is_worker_stopping() {
+            let report = self.returned();
+            hold.release_in_background();
+            return Err(report);
+        }
+        if self.job.is_suspect {
+            super::telemetry::repeated(&self.manager.0.context, &self.job);
+        }
+        match Body::begin(hold, &options) {
+            Ok(body) => Ok(body),
+            Err(lost) if lower.is_empty() => Err(lost.into()),
+            Err(_) => Err(self.returned()),
+        }
     }
 
-    /// Also returns whether the job was parked.
-    async fn acquire_top(&self, computed: Key, options: CallOptions) -> Result<(LeaseHandle, bool), RunReport> {
+    /// Gets what a job needs after its top lock: a slot, the lower locks, and the server's consent.
+    async fn acquire_rest(
+        &self,
+        lower: &mut [Attribute],
+        hold: &mut Hold,
+        arrival: Arrival,
+        slot_timeout: Duration,
+    ) -> Result<(), RunReport> {
+        let job = &self.job;
+        let was_parked = arrival == Arrival::AfterParking;
+        self.acquire_slot(slot_timeout).await?;
+        if !lower.is_empty() {
+            // The job waits for its lower locks in its slot, so it counts as running. But after a
+            // suspect job's start, the death of its worker would use an attempt.
+            if was_parked && !job.is_suspect {
+                self.confirm_start().await?;
+            }
+            self.acquire_all_lower(lower, hold).await?;
+        }
+        // The job lease must be valid while the lock is held. Otherwise the job may have been
+        // cancelled, or another worker may have run it and its successor.
+        let may_be_gone = was_parked || !self.lease.is_fresh();
+        // The server must also learn of a start that uses an attempt, or that ends coalescing.
+        if may_be_gone || job.is_suspect || job.coalesces {
+            self.confirm_start().await?;
+        }
+        Ok(())
+    }
+
+    async fn acquire_top(&self, computed: Key, options: CallOptions) -> Result<(LeaseHandle, Arrival), RunReport> {
         let job = &self.job;
         // The worker lacks the caller's context, such as a task-local tenant.
         let key = Key::from(&job.group);
@@ -145,16 +172,23 @@ impl Turn {
             never = self.free_slot_after(FIRST_TRY_TIMEOUT) => match never {},
         };
         match first_try {
-            Err(error) if error.is_conflict() => Ok((self.wait_for_lock(key, options.wait_forever()).await?, true)),
-            acquired => Ok((acquired?, false)),
+            Ok(lock) => Ok((lock, Arrival::AtOnce)),
+            Err(error) if error.is_conflict() => {
+                let lock = self.wait_for_lock(key, options.wait_forever()).await?;
+                Ok((lock, Arrival::AfterParking))
+            }
+            Err(error) => Err(error.into()),
         }
     }
 
     async fn acquire_slot(&self, limit: Duration) -> Result<(), RunReport> {
-        if !self.has_slot() {
-            let slot = timeout(limit, self.slots.acquire(&self.job)).await.ok().flatten();
-            *self.slot.lock() = Some(slot.ok_or(RunReport::Returned(JobResult::NoSlot))?);
+        if self.has_slot() {
+            return Ok(());
         }
+        let Ok(Some(slot)) = timeout(limit, self.slots.acquire(&self.job)).await else {
+            return Err(RunReport::Returned(JobResult::NoSlot));
+        };
+        *self.slot.lock() = Some(slot);
         Ok(())
     }
 
@@ -178,10 +212,8 @@ impl Turn {
     /// A wait that ends without the lock is no failure of the job, which takes another turn later.
     async fn acquire_lower(&self, attribute: &mut Attribute, hold: &mut Hold) -> Result<(), RunReport> {
         attribute.options.role = Role::LowerLockOfJob;
-        let (keys, function) = (
-            Vec::from_iter(attribute.all_keys().cloned()),
-            attribute.options.site.function,
-        );
+        let keys = Vec::from_iter(attribute.all_keys().cloned());
+        let function = attribute.options.site.function;
         let warn = |keys: &[Key]| super::telemetry::lower_lock_busy(&self.manager.0.context, &self.job, keys, function);
         let warn_if_long = async {
             sleep(LONG_WAIT).await;
@@ -222,8 +254,10 @@ impl Turn {
     async fn wait_for_lock(&self, key: Key, options: CallOptions) -> Result<LeaseHandle, RunReport> {
         // A busy worker might never have a slot at the moment when a busy lock is granted. So a job
         // that has missed one keeps its slot at first, and twice as long after each miss.
-        let doublings = self.job.missed_slots.checked_sub(1);
-        let keeps_slot = Duration::from_secs(doublings.map_or(0, |doublings| 2_u64.saturating_pow(doublings)));
+        let keeps_slot = match self.job.missed_slots {
+            0 => Duration::ZERO,
+            misses => Duration::from_secs(2_u64.saturating_pow(misses - 1)),
+        };
         // All branches are cancel safe.
         tokio::select! {
             biased;
@@ -237,7 +271,7 @@ impl Turn {
         if self.is_worker_stopping() {
             return RunReport::Returned(JobResult::HandedBack);
         }
-        let delay = with_jitter((self.job.age / 4).clamp(RETURN_DELAY.0, RETURN_DELAY.1));
+        let delay = with_jitter((self.job.age / 4).clamp(MIN_RETURN_DELAY, MAX_RETURN_DELAY));
         RunReport::Returned(JobResult::Postponed { delay, error: None })
     }
 
@@ -247,7 +281,9 @@ impl Turn {
             return false;
         };
         self.is_stopped.store(lock.is_held(), Ordering::Release);
-        lock.inners().for_each(LeaseInner::stop);
+        for lease in lock.inners() {
+            lease.stop();
+        }
         *on_lost == OnLost::Compensate
     }
 
