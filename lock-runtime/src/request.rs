@@ -195,7 +195,8 @@ impl LockRequest {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = lock_runtime::LockManager::in_memory();
-    /// let (min, max) = (Duration::from_millis(50), Duration::from_secs(2));
+    /// let min = Duration::from_millis(50);
+    /// let max = Duration::from_secs(2);
     /// let guard = locks.lock("order:7").backoff(min, max).acquire().await?;
     /// # Ok(())
     /// # }

@@ -71,7 +71,7 @@ impl Call {
             let mut output = None;
             let body = poll_fn(|context| body.as_mut().poll(context).map(|it| output = Some(Box::new(it))));
             let has_finished = ready!(self.poll(pin!(body), context));
-            Poll::Ready(output.filter(|_| has_finished))
+            Poll::Ready(if has_finished { output } else { None })
         })
     }
 
@@ -121,7 +121,10 @@ impl Call {
 
     /// Ends the wait for the locks.
     pub(crate) fn proceed(&mut self, acquired: Result<Body, Box<NoBody>>) {
-        self.phase = acquired.map_or_else(|reason| Phase::NoBody(reason, Hold::default()), Phase::Body);
+        self.phase = match acquired {
+            Ok(body) => Phase::Body(body),
+            Err(reason) => Phase::NoBody(reason, Hold::default()),
+        };
     }
 
     /// Makes the call return `error`.

@@ -241,7 +241,9 @@ impl Attribute {
             // Boxed, so that a call with one attribute does not pay for its size.
             Some(_) => Box::pin(hold.wait_for(self.acquire())).await??,
         };
-        handle.into_iter().for_each(|handle| hold.push(handle));
+        if let Some(handle) = handle {
+            hold.push(handle);
+        }
         Ok(())
     }
 
@@ -250,13 +252,14 @@ impl Attribute {
         let Some(keys) = self.take_keys()? else {
             return Ok(None);
         };
-        let (manager, skips) = (
-            self.find_manager(keys.first())?,
-            self.options.on_conflict == OnConflict::Skip,
-        );
-        let refused = |error: LockError| match error.is_conflict() && skips {
-            true => Box::new(NoBody::Skipped),
-            false => error.into(),
+        let manager = self.find_manager(keys.first())?;
+        let skips = self.options.on_conflict == OnConflict::Skip;
+        let refused = |error: LockError| {
+            if skips && error.is_conflict() {
+                Box::new(NoBody::Skipped)
+            } else {
+                error.into()
+            }
         };
         #[cfg(feature = "once")]
         if let Some(spec) = self.once.take() {

@@ -153,8 +153,10 @@ impl Body {
             let mut output = Poll::Pending;
             let future = poll_fn(|context| future.as_mut().poll(context).map(|it| output = Poll::Ready(it)));
             ready!(self.poll(pin!(future), context));
-            self.lost_error()
-                .map_or(output.map(Ok), |error| Poll::Ready(Err(error)))
+            match self.lost_error() {
+                Some(error) => Poll::Ready(Err(error)),
+                None => output.map(Ok),
+            }
         })
     }
 
@@ -371,12 +373,11 @@ impl Drop for Body {
         {
             // Release first, because the tracing subscriber may be slow.
             self.hold = Hold::default();
-            let (lease, function) = (lease.inner(), lease.inner().options.function);
+            let lease = lease.inner();
+            let function = lease.options.function;
+            let warnings = &lease.context.warnings;
             if lease.options.role == Role::Call
-                && lease
-                    .context
-                    .warnings
-                    .admit_for(FunctionWarning::Cancelled, function, lease.clock.now())
+                && warnings.admit_for(FunctionWarning::Cancelled, function, lease.clock.now())
             {
                 lease.telemetry.cancelled(lease.key(), function);
             }

@@ -19,7 +19,8 @@ pub(super) struct Compensation {
 impl Compensation {
     /// Call this before the body's first poll.
     pub(super) fn new(lease: &Lease, function: &'static str, role: Role) -> Self {
-        let (inner, warning) = (lease.inner(), FunctionWarning::NestedCompensation);
+        let inner = lease.inner();
+        let warning = FunctionWarning::NestedCompensation;
         if ambient::with_holds(|mut holds| holds.any(drops_without_compensation))
             && inner.context.warnings.admit_for(warning, function, inner.clock.now())
         {

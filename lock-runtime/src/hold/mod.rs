@@ -80,7 +80,8 @@ impl Hold {
     /// Adds the lease of the next attribute.
     pub(crate) fn push(&mut self, handle: LeaseHandle) {
         let Some(upper) = &mut self.lease else {
-            return *self = handle.into();
+            *self = handle.into();
+            return;
         };
         *upper = upper.with_lower(handle.lease());
         self.handles.push(handle);
@@ -160,11 +161,12 @@ impl Hold {
 
     /// Calls `poll` as code that this call surrounds, in the spans of its leases from `first` on.
     fn enter<T>(&mut self, first: usize, poll: impl FnOnce() -> T) -> T {
-        let with_span = |index: usize| Some((index, self.handles[index].inner().telemetry.span()?));
-        match (first..self.handles.len()).find_map(with_span) {
-            Some((index, span)) => span.in_scope(|| self.enter(index + 1, poll)),
-            None => ambient::enter_hold(self, poll),
+        for index in first..self.handles.len() {
+            if let Some(span) = self.handles[index].inner().telemetry.span() {
+                return span.in_scope(|| self.enter(index + 1, poll));
+            }
         }
+        ambient::enter_hold(self, poll)
     }
 
     /// Releases the leases from the bottom up. The future waits as long as the call must.
@@ -209,7 +211,8 @@ impl Drop for Hold {
 
 /// Returns when a call that has `lease` must stop waiting for its other locks.
 async fn interruption(lease: Lease) -> LockError {
-    let (inner, context) = (lease.inner(), &lease.inner().context);
+    let inner = lease.inner();
+    let context = &inner.context;
     // The other locks may have another manager, which knows nothing of this one's shutdown.
     let shutdown = async {
         context.shutdown_started.cancelled().await;

@@ -40,7 +40,8 @@ impl Holders {
             // because there may be many leases.
             let fences = Arc::new(manager.own_fences());
             let holders = pages.map_ok(move |page| {
-                let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));
+                let namespace = namespace.clone();
+                let fences = Arc::clone(&fences);
                 stream::iter(page).map(move |held| Ok(holder(held, &namespace, &fences)))
             });
             Ok(holders.map_err(|error| error.into_lock_error_for(None)).try_flatten())

@@ -240,9 +240,11 @@ impl LockManager {
     /// Like [`force_release`](Self::force_release). If `only` is set, only the holder with that
     /// owner token loses the lock.
     pub(crate) async fn force_release_from(&self, key: Key, only: Option<String>) -> Result<bool, LockError> {
-        let (active_leases, context) = (Arc::clone(&self.0.acquirer(&key)?.active_leases), &self.0.context);
+        let active_leases = Arc::clone(&self.0.acquirer(&key)?.active_leases);
+        let context = &self.0.context;
         let admin = context.capabilities.admin(Some(&key))?;
-        let (by, only) = (&*context.owner, only.as_deref());
+        let by = &*context.owner;
+        let only = only.as_deref();
         let release = async |name: &str| {
             let released = admin
                 .force_release(ForceRelease { name, by, only }, INSPECT_TIMEOUT)
@@ -517,10 +519,10 @@ impl ManagerInner {
 /// Runs `acquire` and `precondition` concurrently, which saves a round trip. Returns the lease only
 /// if the precondition succeeds.
 async fn acquire_after(
-    precondition: Precondition,
+    mut precondition: Precondition,
     acquire: impl Future<Output = Result<Acquisition, LockError>>,
 ) -> Result<Acquisition, LockError> {
-    let (mut acquire, mut precondition) = (pin!(acquire), precondition);
+    let mut acquire = pin!(acquire);
     if let Some(checked) = poll_immediate(&mut precondition).await {
         checked?;
         return acquire.await;

@@ -58,7 +58,8 @@ impl LockManager {
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
         let capabilities = &self.0.context.capabilities;
-        let (results, records) = (capabilities.results(&key)?, capabilities.schedules(&key)?);
+        let results = capabilities.results(&key)?;
+        let records = capabilities.schedules(&key)?;
         let forget = async |name: &str| {
             let deletions = RecordKind::ALL.map(|kind| records.delete(name, kind, INSPECT_TIMEOUT));
             try_join_all(deletions.into_iter().chain([results.forget(name, INSPECT_TIMEOUT)])).await

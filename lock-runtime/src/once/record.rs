@@ -145,7 +145,8 @@ impl ResultSpec {
     }
 
     fn other_function(&self, fields: &Fields) -> Option<OtherFunction> {
-        let (own, path) = (self.function?, field::<String>(fields, "function")?);
+        let own = self.function?;
+        let path = field::<String>(fields, "function")?;
         let qualified = field(fields, "qualified").unwrap_or_else(|| path.clone());
         let is_former = |former: &&str| *former == path || *former == qualified;
         let is_own = qualified == own.qualified_path() || own.formerly.iter().any(is_former);
@@ -198,7 +199,8 @@ impl PendingResult {
     }
 
     pub(crate) fn get(&self) -> Option<NewResult> {
-        let (record, ttl) = (self.record.lock().clone()?, self.spec.ttl);
+        let record = self.record.lock().clone()?;
+        let ttl = self.spec.ttl;
         Some(NewResult { record, ttl })
     }
 }
@@ -227,14 +229,17 @@ impl CachedResult {
         let fields: Fields = serde_json::from_str(record).unwrap_or_default();
         let unknown = "the cached result has an unknown format, perhaps from another version of lock-runtime";
         let error = || field(&fields, "error").unwrap_or_else(|| unknown.to_owned());
+        // The record has no timestamp, so derive its age from the time that it has left.
+        let age = if remaining == Duration::MAX {
+            None
+        } else {
+            field(&fields, "ttl_ms").map(|ttl| Duration::from_millis(ttl).saturating_sub(remaining))
+        };
         Self {
             function: ["qualified", "function", "request"]
                 .into_iter()
                 .find_map(|name| field(&fields, name)),
-            // The record has no timestamp, so derive its age from the time that it has left.
-            age: field(&fields, "ttl_ms")
-                .filter(|_| remaining != Duration::MAX)
-                .map(|ttl| Duration::from_millis(ttl).saturating_sub(remaining)),
+            age,
             remaining,
             value: fields.get("value").map(ToString::to_string).ok_or_else(error),
         }

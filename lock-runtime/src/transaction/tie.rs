@@ -135,7 +135,8 @@ impl Tie {
             ))
         })?;
         pending.is_tied.store(true, Ordering::Release);
-        let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
+        let result = &*pending.spec.record(Ok(&value));
+        let result_ms = json::millis(pending.spec.ttl);
         let tie = Self {
             value: encode_rows(&self.rows, owner, Some(StoreResult { result, result_ms })),
             ..self.clone()

@@ -35,7 +35,8 @@ fn hidden_settings(options: &PgConnectOptions) -> Url {
 fn libpq_url(options: &PgConnectOptions) -> String {
     let socket = options.get_socket().map(|path| path.to_string_lossy());
     let host = socket.as_deref().unwrap_or(options.get_host().trim_matches(['[', ']']));
-    let (port, hidden) = (options.get_port().to_string(), hidden_settings(options));
+    let port = options.get_port().to_string();
+    let hidden = hidden_settings(options);
     let hidden: Vec<_> = hidden.query_pairs().collect();
     let hidden = hidden
         .iter()
