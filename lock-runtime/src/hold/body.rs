@@ -104,6 +104,7 @@ impl Body {
     /// Fails if a lease is lost already. Otherwise, poll the body before the next `await`.
     /// `options` are those of the top attribute.
     pub(crate) fn begin(mut hold: Hold, options: &CallOptions) -> Result<Self, LockError> {
+        debug_assert!(matches!(hold.stage, Stage::Acquiring), "a call has only one body");
         if let Some(loss) = Loss::find(&hold) {
             return Err(loss.error(&hold));
         }
@@ -305,6 +306,7 @@ impl Body {
 
     /// Releases the locks. Call this after the body's future has been dropped.
     pub(crate) fn release(&mut self) -> OptionFuture<BoxFuture<'_, ()>> {
+        debug_assert!(self.has_ended(), "a body ends before its locks are released");
         let Some(loss) = self.loss() else {
             return self.hold.release(None);
         };
@@ -316,7 +318,12 @@ impl Body {
 
     /// Returns the leases of a body that has ended, for a caller that releases them later.
     pub(crate) fn into_hold(mut self) -> Hold {
+        debug_assert!(self.has_ended(), "a body ends before its locks are released");
         std::mem::take(&mut self.hold)
+    }
+
+    fn has_ended(&self) -> bool {
+        matches!(self.state, BodyState::Finished { .. } | BodyState::Lost(_))
     }
 
     fn loss(&self) -> Option<Loss> {

@@ -102,7 +102,9 @@ impl RunningCommit {
     pub(crate) fn record_success(&self) {
         let Self(CommitOwners(owners)) = self;
         for commits in owners {
-            commits.count.lock().successes += 1;
+            let mut count = commits.count.lock();
+            debug_assert!(count.running > 0, "a success is counted while its commit is running");
+            count.successes += 1;
         }
     }
 }

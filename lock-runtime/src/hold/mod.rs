@@ -79,6 +79,10 @@ impl Clone for Hold {
 impl Hold {
     /// Adds the lease of the next attribute.
     pub(crate) fn push(&mut self, handle: LeaseHandle) {
+        debug_assert!(
+            matches!(self.stage, Stage::Acquiring),
+            "a body starts only when its call has all of its locks"
+        );
         let Some(upper) = &mut self.lease else {
             *self = handle.into();
             return;

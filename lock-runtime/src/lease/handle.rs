@@ -201,7 +201,8 @@ impl Clone for LeaseHandle {
     fn clone(&self) -> Self {
         let mut state = self.state;
         if state != HandleState::Released {
-            self.inner().handles.fetch_add(1, Ordering::Relaxed);
+            let others = self.inner().handles.fetch_add(1, Ordering::Relaxed);
+            debug_assert!(others > 0, "a lease without handles gets no new one");
             state = HandleState::Shared;
         }
         Self {
