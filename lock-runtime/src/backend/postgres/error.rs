@@ -131,6 +131,7 @@ fn is_unsupported_certificate(error: &Error) -> bool {
 }
 
 /// How far the cause of a statement's error reaches.
+#[derive(Debug, Clone, Copy)]
 pub(super) enum Scope {
     /// Another session would fare no better, as with a timeout or a full disk.
     Statement,

@@ -1,13 +1,20 @@
 //! [`Pool`]: the three sessions of a manager.
 //!
-//! Requests wait in a [`queue`] for each purpose. Those that arrive while a statement is running
-//! are batched into the next one. They share one disk flush, so a few sessions do the work of many.
-//! The [`dispatcher`] decides which [`session`] a batch takes, and when a session is closed.
+//! Locks, renewals and jobs each have an [`entry`] with a [`queue`] and a [`session`]. Requests
+//! that arrive while a statement is running are batched into the next one. They share one disk
+//! flush, so a few sessions do the work of many.
+//!
+//! The [`rules`] say which session a batch takes, and when a session is opened, borrowed or closed.
+//! They go by the [`state`] of each session, and the [`dispatcher`] applies them.
 
 mod dispatcher;
+mod entry;
+mod purpose;
 mod queue;
 mod recovery;
+mod rules;
 mod session;
+mod state;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -25,7 +32,7 @@ use super::error::{no_reply, unreadable_reply};
 use super::json;
 use super::statements::Encoded;
 use crate::backend::net::resolver::Resolver;
-use crate::backend::{Applied, BackendError, BackendResult, runtime_ended};
+use crate::backend::{Applied, BackendResult, runtime_ended};
 use crate::background::runtime::Deadline;
 
 pub(super) struct Pool {
@@ -38,7 +45,7 @@ pub(super) struct Pool {
 }
 
 /// Requests of one kind are sent in order, and share a batch only with each other.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// An acquire, a release, or another short request that a call waits for.
     Lock,
@@ -50,29 +57,12 @@ pub(super) enum Kind {
     Read,
 }
 
-/// What a session is opened for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    Locks,
-    Renewals,
-    Jobs,
-}
-
-impl Kind {
-    fn purpose(self) -> Purpose {
-        match self {
-            Self::Lock => Purpose::Locks,
-            Self::Renewal => Purpose::Renewals,
-            Self::JobChange | Self::Read => Purpose::Jobs,
-        }
-    }
-}
-
 /// A handle to await the reply to a request that is queued in a [`Pool`] or running on the
 /// server.
 pub(crate) struct PendingReply {
     resolver: Resolver,
     deadline: Deadline,
+    /// See [`Queued::is_taken`].
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Receiver<BackendResult<Value>>,
 }
@@ -94,7 +84,8 @@ impl Pool {
             background.spawn(Dispatcher::new(&self.connector, self.renewal_session.clone()).run(receiver));
             sender
         });
-        let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
+        let (sender, reply) = oneshot::channel();
+        let is_taken = Arc::default();
         let deadline = Deadline::after(&background, timeout);
         let request = Queued {
             kind,
@@ -135,15 +126,17 @@ async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> Bac
 impl PendingReply {
     /// Waits for the reply. This is cancel safe, and also works outside a tokio runtime.
     pub(super) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
-        match self.deadline.limit(&mut self.reply).await {
-            Ok(Ok(reply)) => json::decode(reply?).ok_or_else(unreadable_reply),
-            _ if self.withdraw() => {
-                let failure = no_reply(Applied::NotSent);
-                let reason = self.resolver.slow_lookup().unwrap_or(failure.reason);
-                Err(BackendError { reason, ..failure })
-            }
-            _ => Err(no_reply(Applied::Unknown)),
+        if let Ok(Ok(reply)) = self.deadline.limit(&mut self.reply).await {
+            return json::decode(reply?).ok_or_else(unreadable_reply);
         }
+        if !self.withdraw() {
+            return Err(no_reply(Applied::Unknown));
+        }
+        let mut failure = no_reply(Applied::NotSent);
+        if let Some(reason) = self.resolver.slow_lookup() {
+            failure.reason = reason;
+        }
+        Err(failure)
     }
 
     /// Cancels the request if it is still unsent. Returns false if it is too late.

@@ -21,7 +21,10 @@ const MAX_BATCH_REQUESTS: usize = 128;
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 
 #[derive(Default)]
-pub(super) struct RequestQueue(VecDeque<Queued>);
+pub(super) struct RequestQueue {
+    /// Oldest first.
+    requests: VecDeque<Queued>,
+}
 
 pub(super) struct Queued {
     pub(super) kind: Kind,
@@ -35,55 +38,67 @@ pub(super) struct Queued {
 
 impl RequestQueue {
     pub(super) fn push(&mut self, request: Queued) {
-        self.0.push_back(request);
+        self.requests.push_back(request);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
     }
 
     pub(super) fn first(&self) -> Option<&Queued> {
-        self.0.front()
+        self.requests.front()
     }
 
     /// Makes the first request one that is still wanted.
     pub(super) fn skip_withdrawn(&mut self) {
         while self.first().is_some_and(|first| first.is_taken.load(Ordering::Acquire)) {
-            self.0.pop_front();
+            self.requests.pop_front();
         }
     }
 
     pub(super) fn has_full_batch(&self) -> bool {
-        self.0.len() >= MAX_BATCH_NAMES
+        self.requests.len() >= MAX_BATCH_NAMES
     }
 
     /// Returns true if a caller is waiting for its request to be written to the socket.
     pub(super) fn is_urgent(&self) -> bool {
-        self.0.iter().any(|queued| queued.request.written.is_some())
+        self.requests.iter().any(|queued| queued.request.written.is_some())
     }
 
     pub(super) fn move_reads_to(&mut self, other: &mut Self) {
-        let (reads, rest): (VecDeque<_>, _) = self.0.drain(..).partition(|queued| queued.kind == Kind::Read);
-        other.0.extend(reads);
-        self.0 = rest;
+        for queued in std::mem::take(&mut self.requests) {
+            if queued.kind == Kind::Read {
+                other.push(queued);
+            } else {
+                self.push(queued);
+            }
+        }
     }
 
     pub(super) fn fail_all(&mut self, failure: BackendError) {
-        fail(self.0.drain(..), failure);
+        fail(self.requests.drain(..), failure);
     }
 
     /// Takes the first request, and as many of its kind as fit in a statement.
     pub(super) fn next_batch(&mut self) -> Vec<Queued> {
-        let (mut batch, mut names, mut bytes) = (Vec::<Queued>::new(), 0, 0);
+        let mut batch = Vec::<Queued>::new();
+        let mut names = 0;
+        let mut bytes = 0;
         let mut skipped = Vec::new();
         while names < MAX_BATCH_NAMES
             && batch.len() < MAX_BATCH_REQUESTS
             && bytes <= MAX_BATCH_BYTES
-            && let Some(request) = self.0.pop_front()
+            && let Some(request) = self.requests.pop_front()
         {
             if batch.first().is_some_and(|first| first.kind != request.kind) {
                 skipped.push(request);
                 continue;
             }
-            if request.is_taken.swap(true, Ordering::AcqRel) {
+            let is_withdrawn = request.is_taken.swap(true, Ordering::AcqRel);
+            if is_withdrawn {
                 continue;
             }
+            // `Pool::connect` only waits for a session, and now there is one.
             if request.request.json.is_empty() {
                 drop(request.reply.send(Ok(Value::Null)));
                 continue;
@@ -98,7 +113,7 @@ impl RequestQueue {
             batch.push(request);
         }
         for request in skipped.into_iter().rev() {
-            self.0.push_front(request);
+            self.requests.push_front(request);
         }
         batch
     }
@@ -109,5 +124,48 @@ pub(super) fn fail(batch: impl IntoIterator<Item = Queued>, mut failure: Backend
     for request in batch {
         let copy = failure.without_source();
         drop(request.reply.send(Err(std::mem::replace(&mut failure, copy))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn queued(kind: Kind, label: u32) -> Queued {
+        let (reply, _) = oneshot::channel();
+        Queued {
+            kind,
+            request: Encoded::new(&label, &[]),
+            timeout: Duration::from_secs(1),
+            is_taken: Arc::default(),
+            reply,
+        }
+    }
+
+    fn next_labels(queue: &mut RequestQueue) -> Vec<String> {
+        let batch = queue.next_batch();
+        batch.into_iter().map(|queued| queued.request.json).collect()
+    }
+
+    /// Its caller was told that it had no effect, and so will not undo it.
+    #[test]
+    fn withdrawn_request_is_not_sent() {
+        let withdrawn = queued(Kind::Lock, 1);
+        withdrawn.is_taken.store(true, Ordering::Release);
+        let mut queue = RequestQueue::default();
+        queue.push(withdrawn);
+        queue.push(queued(Kind::Lock, 2));
+        assert_eq!(next_labels(&mut queue), ["2"]);
+    }
+
+    #[test]
+    fn batches_have_one_kind_and_keep_its_order() {
+        let mut queue = RequestQueue::default();
+        queue.push(queued(Kind::Read, 1));
+        queue.push(queued(Kind::JobChange, 2));
+        queue.push(queued(Kind::JobChange, 3));
+        queue.push(queued(Kind::Read, 4));
+        assert_eq!(next_labels(&mut queue), ["1", "4"]);
+        assert_eq!(next_labels(&mut queue), ["2", "3"]);
     }
 }

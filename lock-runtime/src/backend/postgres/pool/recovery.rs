@@ -1,5 +1,19 @@
 //! [`Recovery`]: finds a session for a purpose whose own is missing or silent. It logs in, and if
 //! that fails or is slow, it also looks for an open session that answers.
+//!
+//! The two run side by side, as a [`Login`] and a [`Loan`]. The dispatcher drops the recovery when
+//! a login succeeds, or when the silent session answers after all.
+//!
+//! ```text
+//! Login   Due ───► Running ───► Failed
+//!                     ▲           │ after a delay
+//!                     └───────────┘
+//!
+//!               the login fails or is slow             a session answers
+//! Loan    None ───────────────────────────► Searching ──────────────────► From(lender)
+//!          ▲                                    │ none answers                │ it is not ready
+//!          └────────────────────────────────────┴─────────────────────────────┘
+//! ```
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,7 +23,8 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Purpose;
+use super::purpose::Purpose;
+use super::rules;
 use super::session::{MIN_STATEMENT_TIMEOUT, Session};
 use crate::backend::postgres::connection::Connection;
 use crate::backend::postgres::connector::Connector;
@@ -18,24 +33,37 @@ use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFut
 use crate::background::backoff::JitteredBackoff;
 use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
 
-const LOGIN_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
-/// How often a purpose that has borrowed a session asks for its own.
-const BORROWER_LOGIN_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_LOGIN_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_LOGIN_BACKOFF: Duration = Duration::from_secs(2);
 const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Each possible lender is asked this much later than the one that is preferred to it.
 const LENDER_HEAD_START: Duration = Duration::from_millis(100);
 
 pub(super) struct Recovery {
-    login: Option<BackendFuture<'static, Connection>>,
-    /// When the last login has failed, and the backoff after it.
-    backoff: Option<(Instant, Duration)>,
-    delays: JitteredBackoff,
-    /// Why it has failed, until that is reported.
-    pub(super) failure: Option<BackendError>,
-    search: Option<BoxFuture<'static, Option<Purpose>>>,
+    login: Login,
+    login_backoff: JitteredBackoff,
+    loan: Loan,
+    /// When a search may begin, if there is no loan by then.
     next_search: Instant,
-    /// Whose session is borrowed.
-    pub(super) lender: Option<Purpose>,
+}
+
+enum Login {
+    Due,
+    /// Logs in, and then waits until the silent session, if there is one, may be replaced.
+    Running(BackendFuture<'static, Connection>),
+    Failed {
+        at: Instant,
+        backoff: Duration,
+        /// `None` once it has been reported.
+        error: Option<BackendError>,
+    },
+}
+
+enum Loan {
+    None,
+    /// Resolves to the first lender that answers.
+    Searching(BoxFuture<'static, Option<Purpose>>),
+    From(Purpose),
 }
 
 pub(super) enum Event {
@@ -45,19 +73,28 @@ pub(super) enum Event {
     NoLender,
 }
 
-/// A session that does not answer.
+/// A session that may be borrowed if it answers.
+pub(super) struct Candidate {
+    pub(super) lender: Purpose,
+    pub(super) connection: Arc<Connection>,
+}
+
+/// A session that does not answer, although requests wait for it.
 #[derive(Clone)]
-pub(super) struct Silent {
+pub(super) struct SilentSession {
     connection: Arc<Connection>,
     /// When its requests have timed out.
     deadline: Instant,
 }
 
-impl Silent {
+impl SilentSession {
     pub(super) fn of(session: &Session) -> Option<Self> {
+        if !session.is_awaited() {
+            return None;
+        }
         Some(Self {
             connection: Arc::clone(&session.connection),
-            deadline: session.timeouts().filter(|_| session.is_awaited())?.deadline,
+            deadline: session.timeouts()?.deadline,
         })
     }
 }
@@ -66,13 +103,31 @@ impl Recovery {
     /// The first login counts as slow from `slow_at` on.
     pub(super) fn new(slow_at: Instant) -> Self {
         Self {
-            login: None,
-            backoff: None,
-            delays: JitteredBackoff::new(LOGIN_BACKOFF.0, LOGIN_BACKOFF.1),
-            failure: None,
-            search: None,
+            login: Login::Due,
+            login_backoff: JitteredBackoff::new(MIN_LOGIN_BACKOFF, MAX_LOGIN_BACKOFF),
+            loan: Loan::None,
             next_search: slow_at,
-            lender: None,
+        }
+    }
+
+    /// Returns whose session is borrowed.
+    pub(super) fn lender(&self) -> Option<Purpose> {
+        match self.loan {
+            Loan::From(lender) => Some(lender),
+            Loan::None | Loan::Searching(_) => None,
+        }
+    }
+
+    pub(super) fn end_loan(&mut self) {
+        debug_assert!(self.lender().is_some(), "only a borrower ends a loan");
+        self.loan = Loan::None;
+    }
+
+    /// Returns why the last login has failed, unless that was reported or another one is running.
+    pub(super) fn take_login_error(&mut self) -> Option<BackendError> {
+        match &mut self.login {
+            Login::Failed { error, .. } => error.take(),
+            Login::Due | Login::Running(_) => None,
         }
     }
 
@@ -80,21 +135,20 @@ impl Recovery {
     pub(super) fn log_in(
         &mut self,
         connector: &Arc<Connector>,
-        silent: Option<Silent>,
+        silent: Option<&SilentSession>,
         now: Instant,
     ) -> Option<Instant> {
-        if self.login.is_some() {
-            return None;
-        }
-        let due = self
-            .backoff
-            .map(|(failed, delay)| failed + self.lender.map_or(delay, |_| BORROWER_LOGIN_INTERVAL));
-        if due > Some(now) {
-            return due;
+        let due = match self.login {
+            Login::Due => now,
+            Login::Running(_) => return None,
+            Login::Failed { at, backoff, .. } => at + rules::login_delay(backoff, self.lender()),
+        };
+        if due > now {
+            return Some(due);
         }
         let connector = Arc::clone(connector);
-        self.failure = None;
-        self.login = Some(Box::pin(async move {
+        let silent = silent.cloned();
+        self.login = Login::Running(Box::pin(async move {
             let connection = connector.connect().await?;
             if let Some(silent) = silent {
                 until_replaceable(&silent, &connection).await?;
@@ -107,75 +161,111 @@ impl Recovery {
     /// Starts a search for a lender if one is due. Otherwise returns when it will be.
     pub(super) fn search(
         &mut self,
-        candidates: impl Iterator<Item = (Purpose, Arc<Connection>)>,
-        silent: Option<Silent>,
+        candidates: Vec<Candidate>,
+        silent: Option<&SilentSession>,
         now: Instant,
     ) -> Option<Instant> {
-        if self.lender.is_some() || self.search.is_some() {
+        if !matches!(self.loan, Loan::None) {
             return None;
         }
         if self.next_search > now {
             return Some(self.next_search);
         }
-        let ask = |((lender, connection), rank): ((_, Arc<Connection>), u32)| {
-            let silent = silent.clone();
-            async move {
-                sleep(LENDER_HEAD_START * rank).await;
-                let answer = match silent {
-                    Some(silent) => until_replaceable(&silent, &connection).await,
-                    None => in_time(connection.select("SELECT true")).await.map(drop),
-                };
-                answer.ok().and(Some(lender))
-            }
-        };
-        let answers: FuturesUnordered<_> = candidates.zip(0..).map(ask).collect();
-        self.search = Some(Box::pin(
-            async move { answers.filter_map(std::future::ready).next().await },
-        ));
+        self.loan = Loan::Searching(Box::pin(first_to_answer(candidates, silent.cloned())));
         None
     }
 
     pub(super) fn poll_event(&mut self, context: &mut Context<'_>) -> Option<Event> {
-        if let Some(login) = poll_slot(&mut self.login, context) {
-            return Some(match login {
-                Ok(connection) => Event::LoggedIn(Box::new(connection)),
-                Err(failure) => {
-                    self.next_search = Instant::now();
-                    self.backoff = Some((Instant::now(), self.delays.next()));
-                    self.failure = Some(failure);
-                    Event::LoginFailed
-                }
-            });
+        if let Login::Running(login) = &mut self.login
+            && let Poll::Ready(result) = login.poll_unpin(context)
+        {
+            return Some(self.on_login(result));
         }
-        self.lender = poll_slot(&mut self.search, context)?;
+        if let Loan::Searching(search) = &mut self.loan
+            && let Poll::Ready(lender) = search.poll_unpin(context)
+        {
+            return Some(self.on_search(lender));
+        }
+        None
+    }
+
+    fn on_login(&mut self, result: BackendResult<Connection>) -> Event {
+        match result {
+            Ok(connection) => {
+                // A finished future must not be polled again.
+                self.login = Login::Due;
+                Event::LoggedIn(Box::new(connection))
+            }
+            Err(error) => {
+                let now = Instant::now();
+                self.next_search = now;
+                self.login = Login::Failed {
+                    at: now,
+                    backoff: self.login_backoff.next(),
+                    error: Some(error),
+                };
+                Event::LoginFailed
+            }
+        }
+    }
+
+    fn on_search(&mut self, lender: Option<Purpose>) -> Event {
         self.next_search = Instant::now() + SEARCH_INTERVAL;
-        Some(self.lender.map_or(Event::NoLender, |_| Event::LenderFound))
+        match lender {
+            Some(lender) => {
+                self.loan = Loan::From(lender);
+                Event::LenderFound
+            }
+            None => {
+                self.loan = Loan::None;
+                Event::NoLender
+            }
+        }
     }
 }
 
-/// Returns the output of the future in `slot` if it is ready, and then empties the slot.
-fn poll_slot<T>(slot: &mut Option<BoxFuture<'_, T>>, context: &mut Context<'_>) -> Option<T> {
-    let Poll::Ready(output) = slot.as_mut()?.poll_unpin(context) else {
-        return None;
-    };
-    *slot = None;
-    Some(output)
+async fn first_to_answer(candidates: Vec<Candidate>, silent: Option<SilentSession>) -> Option<Purpose> {
+    let mut answers = FuturesUnordered::new();
+    let mut delay = Duration::ZERO;
+    for candidate in candidates {
+        answers.push(ask(candidate, delay, silent.as_ref()));
+        delay += LENDER_HEAD_START;
+    }
+    while let Some(answer) = answers.next().await {
+        // If a session is broken, its own requests report that.
+        if let Ok(lender) = answer {
+            return Some(lender);
+        }
+    }
+    None
+}
+
+/// Returns the lender once its session has answered, and may take over from the silent one.
+async fn ask(candidate: Candidate, delay: Duration, silent: Option<&SilentSession>) -> BackendResult<Purpose> {
+    sleep(delay).await;
+    match silent {
+        Some(silent) => until_replaceable(silent, &candidate.connection).await?,
+        None => {
+            in_time(candidate.connection.select("SELECT true")).await?;
+        }
+    }
+    Ok(candidate.lender)
 }
 
 /// Waits until the silent session's reply is no longer worth waiting for: its requests have timed
 /// out, or `witness` finds that the server is not running them. Fails if `witness` does not answer.
-async fn until_replaceable(silent: &Silent, witness: &Connection) -> BackendResult<()> {
+async fn until_replaceable(silent: &SilentSession, witness: &Connection) -> BackendResult<()> {
     // It takes two checks, because a busy server may start the statement just after the first.
     let mut was_idle = false;
     loop {
         let is_slow = in_time(witness.is_server_slow(&silent.connection)).await?;
         let left = silent.deadline.saturating_duration_since(Instant::now());
-        sleep(if is_slow {
+        let pause = if is_slow {
             left.clamp(STALL_GRACE, STALL_TIMEOUT.1)
         } else {
             STALL_GRACE
-        })
-        .await;
+        };
+        sleep(pause).await;
         if (was_idle && !is_slow) || silent.deadline <= Instant::now() {
             return Ok(());
         }

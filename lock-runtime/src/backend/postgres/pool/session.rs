@@ -1,5 +1,5 @@
 //! [`Session`]: the statements in flight on one connection. When latency is high, they are
-//! pipelined.
+//! pipelined. [`super::state`] has a diagram of its states.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,8 +12,11 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::Kind;
+use super::purpose::Purpose;
 use super::queue::{Queued, RequestQueue, fail};
-use super::{Kind, Purpose};
+use super::rules::{self, Progress, Route};
+use super::state::State;
 use crate::backend::postgres::connection::Connection;
 use crate::backend::postgres::error::{no_reply, row_is_locked};
 use crate::backend::postgres::statements::Batch;
@@ -39,17 +42,26 @@ pub(super) struct Session {
     /// Oldest first, like `replies`.
     running: VecDeque<Statement>,
     replies: FuturesOrdered<BackendFuture<'static, Vec<Value>>>,
-    /// Resolves when the connection breaks. `None` once the session is closing.
-    broken: Option<BoxFuture<'static, ()>>,
+    phase: Phase,
     /// The task that cancels statements whose requests have timed out.
     cancelling: Option<AbortOnDropHandle<()>>,
     last_reply: Instant,
-    /// The latency of the slowest recent statement, and the time of its reply.
-    slowest: (Latency, Instant),
+    /// The latency of the slowest recent statement.
+    slowest: Latency,
+    /// When that statement got its reply.
+    slowest_at: Instant,
     /// The interval between pipelined statements, or `None` if pipelining is off.
     interval: Option<Duration>,
     /// True if the last statement other than a read has failed, probably because of a lock.
-    pub(super) is_blocked: bool,
+    is_blocked: bool,
+}
+
+enum Phase {
+    Open {
+        /// Resolves when the connection breaks.
+        broken: BoxFuture<'static, ()>,
+    },
+    Closing,
 }
 
 pub(super) struct Statement {
@@ -79,35 +91,55 @@ pub(super) struct Timeouts {
 
 impl Session {
     pub(super) fn new(connection: Connection) -> Self {
+        let broken = Box::pin(connection.closed.clone().cancelled_owned());
         Self {
-            broken: Some(Box::pin(connection.closed.clone().cancelled_owned())),
             connection: Arc::new(connection),
             running: VecDeque::new(),
             replies: FuturesOrdered::new(),
+            phase: Phase::Open { broken },
             cancelling: None,
             last_reply: Instant::now(),
-            slowest: (Latency::default(), Instant::now()),
+            slowest: Latency::default(),
+            slowest_at: Instant::now(),
             interval: None,
             is_blocked: false,
         }
     }
 
-    /// Takes no more statements. Those in flight may finish, so that their outcome is known.
-    pub(super) fn begin_closing(&mut self) {
-        self.broken = None;
+    /// Silence counts before closing, so that a closing session that hangs is replaced too.
+    pub(super) fn state(&self, now: Instant) -> State {
+        let is_late = self.timeouts().is_some_and(|timeouts| timeouts.silent_at <= now);
+        if is_late && self.is_awaited() {
+            State::Silent
+        } else if is_late {
+            State::Abandoned
+        } else if self.is_closing() {
+            State::Closing
+        } else {
+            State::Ready
+        }
+    }
+
+    pub(super) fn progress(&self, now: Instant) -> Progress {
+        let deadline = self.timeouts().map(|timeouts| timeouts.deadline);
+        Progress {
+            is_closing: self.is_closing(),
+            is_awaited: self.is_awaited(),
+            overdue: deadline.and_then(|deadline| now.checked_duration_since(deadline)),
+        }
     }
 
     pub(super) fn is_closing(&self) -> bool {
-        self.broken.is_none() || self.connection.client.is_closed()
+        matches!(self.phase, Phase::Closing) || self.connection.client.is_closed()
     }
 
-    pub(super) fn is_silent(&self, now: Instant) -> bool {
-        self.timeouts().is_some_and(|timeouts| timeouts.silent_at <= now)
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_blocked
     }
 
     /// Returns the statements in flight whose requests have not been given up.
     pub(super) fn awaited(&self) -> impl Iterator<Item = &Statement> {
-        self.running.iter().filter(|statement| !statement.requests.is_empty())
+        self.running.iter().filter(|statement| statement.is_awaited())
     }
 
     pub(super) fn is_running(&self, kind: Kind) -> bool {
@@ -120,14 +152,17 @@ impl Session {
 
     /// Returns `None` if no statement is in flight.
     pub(super) fn timeouts(&self) -> Option<Timeouts> {
-        let (first, slowest) = (self.running.front()?, &self.slowest.0);
+        let first = self.running.front()?;
         let since = self.last_reply.max(first.sent);
-        let ends = self.running.iter().map(|statement| statement.sent + statement.timeout);
-        Some(Timeouts {
-            // A slow server gets its time even if the request has little left.
-            silent_at: since + slowest.stall_timeout(first.timeout.max(REPLY_TIMEOUT.min(slowest.get() * 4))),
-            deadline: ends.fold(since + slowest.at_least(MIN_STATEMENT_TIMEOUT), Instant::max),
-        })
+        // A slow server gets its time even if the request has little left.
+        let time_of_slow_server = REPLY_TIMEOUT.min(self.slowest.get() * 4);
+        let silent_at = since + self.slowest.stall_timeout(first.timeout.max(time_of_slow_server));
+        let mut deadline = since + self.slowest.at_least(MIN_STATEMENT_TIMEOUT);
+        for statement in &self.running {
+            deadline = deadline.max(statement.sent + statement.timeout);
+        }
+        debug_assert!(silent_at <= deadline, "a session is silent before it is abandoned");
+        Some(Timeouts { silent_at, deadline })
     }
 
     /// Returns the shortest timeout of a statement in flight.
@@ -137,25 +172,46 @@ impl Session {
 
     /// Returns the earliest time to send the next statement, or `None` to wait for a reply first.
     pub(super) fn next_send(&self, queue: &RequestQueue, now: Instant) -> Option<Instant> {
-        match self.running.back() {
-            None => Some(now),
-            Some(_) if self.running.len() >= MAX_PIPELINED => None,
-            Some(_) if queue.is_urgent() => Some(now),
-            // The second statement in flight is often the acquire that follows a release.
-            Some(_) if self.running.len() == 1 || queue.has_full_batch() => self.interval.and(Some(now)),
-            Some(last) => Some(last.sent + self.interval?),
+        let Some(last) = self.running.back() else {
+            return Some(now);
+        };
+        if self.running.len() >= MAX_PIPELINED {
+            return None;
+        }
+        if queue.is_urgent() {
+            return Some(now);
+        }
+        let interval = self.interval?;
+        // The second statement in flight is often the acquire that follows a release.
+        if self.running.len() == 1 || queue.has_full_batch() {
+            Some(now)
+        } else {
+            Some(last.sent + interval)
         }
     }
 
-    /// Sends the next batch of `queue`, which belongs to `sender`. `adapt` may change the batch.
-    pub(super) fn send(&mut self, sender: Purpose, queue: &mut RequestQueue, adapt: impl FnOnce(Kind, &mut Batch)) {
-        let mut requests = queue.next_batch();
+    /// Sends a batch from the queue of `sender` as one statement. Does nothing if it is empty.
+    pub(super) fn send(&mut self, mut requests: Vec<Queued>, sender: Purpose, route: Route) {
         let Some(kind) = requests.first().map(|first| first.kind) else {
             return;
         };
-        let encoded = requests.iter_mut().map(|queued| std::mem::take(&mut queued.request));
-        let (mut batch, connection) = (Batch::new(encoded.collect()), Arc::clone(&self.connection));
-        adapt(kind, &mut batch);
+        debug_assert!(
+            matches!(self.phase, Phase::Open { .. }),
+            "a closing session takes no statement"
+        );
+        debug_assert!(
+            requests.iter().all(|queued| queued.kind == kind),
+            "a batch has requests of one kind"
+        );
+        let mut encoded = Vec::with_capacity(requests.len());
+        for queued in &mut requests {
+            encoded.push(std::mem::take(&mut queued.request));
+        }
+        let mut batch = Batch::new(encoded);
+        if rules::must_wait_briefly(kind, sender, route) {
+            batch.mark_shared();
+        }
+        let connection = Arc::clone(&self.connection);
         // Another cancel request could hit this statement.
         self.cancelling = None;
         self.replies
@@ -171,45 +227,76 @@ impl Session {
 
     pub(super) fn poll_event(&mut self, context: &mut Context<'_>) -> Option<Event> {
         if let Poll::Ready(Some(reply)) = self.replies.poll_next_unpin(context) {
+            debug_assert_eq!(
+                self.running.len(),
+                self.replies.len() + 1,
+                "each reply belongs to the oldest statement"
+            );
             let statement = self.running.pop_front()?;
             if statement.kind != Kind::Read {
                 self.is_blocked = reply.is_err();
             }
             self.record_reply(statement.sent);
             // After a lock timeout, pipelined statements would wait for the lock one by one.
-            self.interval.take_if(|_| reply.is_err() || self.is_blocked);
+            if reply.is_err() || self.is_blocked {
+                self.interval = None;
+            }
             return Some(Event::Reply(statement, reply));
         }
-        let broken = self.broken.take_if(|broken| broken.poll_unpin(context).is_ready());
-        broken.and(Some(Event::Broken))
+        if let Phase::Open { broken } = &mut self.phase
+            && broken.poll_unpin(context).is_ready()
+        {
+            self.begin_closing();
+            return Some(Event::Broken);
+        }
+        None
     }
 
     fn record_reply(&mut self, sent: Instant) {
         self.last_reply = Instant::now();
         // A session that was silent for long says nothing about the next reply.
         let latency = (self.last_reply - sent).min(REPLY_TIMEOUT);
-        if latency >= self.slowest.0.get() || self.last_reply > self.slowest.1 + SLOW_REPLY_MEMORY {
-            self.slowest.0.record(latency);
-            self.slowest.1 = self.last_reply;
+        if latency >= self.slowest.get() || self.last_reply > self.slowest_at + SLOW_REPLY_MEMORY {
+            self.slowest.record(latency);
+            self.slowest_at = self.last_reply;
         }
-        let network = self.connection.round_trip.min(latency);
-        self.interval = (latency > FAR_AWAY).then(|| {
-            (network / STATEMENTS_PER_ROUND_TRIP).max(latency.saturating_sub(network) / STATEMENTS_PER_SERVER_TIME)
-        });
+        self.interval = if latency > FAR_AWAY {
+            let network = self.connection.round_trip.min(latency);
+            let server = latency.saturating_sub(network);
+            Some((network / STATEMENTS_PER_ROUND_TRIP).max(server / STATEMENTS_PER_SERVER_TIME))
+        } else {
+            None
+        };
     }
 
     /// Fails the requests in flight whose kind `which` selects. The server may still run them.
     pub(super) fn give_up(&mut self, which: impl Fn(Kind) -> bool) {
-        for statement in self.running.iter_mut().filter(|statement| which(statement.kind)) {
-            fail(statement.requests.drain(..), no_reply(Applied::Unknown));
+        for statement in &mut self.running {
+            if which(statement.kind) {
+                fail(statement.requests.drain(..), no_reply(Applied::Unknown));
+            }
         }
     }
 
     /// Fails all requests in flight, and asks the server to cancel their statements.
-    pub(super) fn cancel_all(&mut self) {
+    pub(super) fn abandon(&mut self) {
+        debug_assert_eq!(
+            self.state(Instant::now()),
+            State::Silent,
+            "only a silent session is abandoned"
+        );
         self.give_up(|_| true);
         let task = Arc::clone(&self.connection).cancel_statements(self.running.len());
         self.cancelling = Some(AbortOnDropHandle::new(task));
+    }
+
+    /// Takes no more statements.
+    pub(super) fn begin_closing(&mut self) {
+        debug_assert!(
+            matches!(self.phase, Phase::Open { .. }),
+            "a session begins to close once"
+        );
+        self.phase = Phase::Closing;
     }
 
     pub(super) fn close(mut self) {
@@ -221,14 +308,22 @@ impl Session {
 }
 
 impl Statement {
+    pub(super) fn is_awaited(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
     pub(super) fn deliver(self, replies: Vec<Value>) {
+        debug_assert!(
+            !self.is_awaited() || self.requests.len() == replies.len(),
+            "the requests of a statement are given up together, or each has a reply"
+        );
         for (request, reply) in self.requests.into_iter().zip(replies) {
-            let is_blocked = reply.get("is_blocked").is_some();
-            drop(
-                request
-                    .reply
-                    .send(if is_blocked { Err(row_is_locked()) } else { Ok(reply) }),
-            );
+            let reply = match reply.get("is_blocked") {
+                Some(_) => Err(row_is_locked()),
+                None => Ok(reply),
+            };
+            // The caller may have stopped waiting.
+            drop(request.reply.send(reply));
         }
     }
 }

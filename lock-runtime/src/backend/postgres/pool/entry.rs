@@ -1,0 +1,59 @@
+//! [`Entry`]: all that the pool has for one purpose.
+
+use tokio::time::Instant;
+
+use super::purpose::{ByPurpose, Purpose};
+use super::queue::RequestQueue;
+use super::recovery::Recovery;
+use super::rules::Summary;
+use super::session::Session;
+use super::state::State;
+
+#[derive(Default)]
+pub(super) struct Entry {
+    /// The requests that have not been sent yet.
+    pub(super) queue: RequestQueue,
+    /// The purpose's own session. Other purposes may borrow it.
+    pub(super) session: Option<Session>,
+    /// Begins when a request finds `session` missing or silent, and ends when there is one that
+    /// answers. A loan is part of it.
+    pub(super) recovery: Option<Recovery>,
+    /// True if `session`, or the next one, may lead to another server than a session that was
+    /// closed. Its first successful statement resets this.
+    pub(super) may_lack_locks: bool,
+}
+
+impl Entry {
+    pub(super) fn state(&self, now: Instant) -> State {
+        match &self.session {
+            Some(session) => session.state(now),
+            None => State::Missing,
+        }
+    }
+
+    /// Returns whose session this purpose has borrowed.
+    pub(super) fn lender(&self) -> Option<Purpose> {
+        self.recovery.as_ref()?.lender()
+    }
+
+    /// Returns true if a request waits for a reply on the session.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.session.as_ref().is_some_and(Session::is_awaited)
+    }
+
+    /// Returns true if a request from the queue of `sender` waits for a reply on the session.
+    pub(super) fn carries(&self, sender: Purpose) -> bool {
+        let Some(session) = &self.session else {
+            return false;
+        };
+        session.awaited().any(|statement| statement.sender == sender)
+    }
+
+    pub(super) fn summary(&self, now: Instant) -> Summary {
+        Summary {
+            state: self.state(now),
+            lender: self.lender(),
+            carries: ByPurpose::from_fn(|sender| self.carries(sender)),
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! [`Purpose`]: what a session is opened for, and which requests belong to it.
+
+use std::ops::{Index, IndexMut};
+
+use super::Kind;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Locks,
+    Renewals,
+    Jobs,
+}
+
+impl Purpose {
+    /// All purposes, in the order in which their requests are sent. That order matters on a shared
+    /// session, where a late renewal could cost a lease.
+    pub(super) const BY_URGENCY: [Self; 3] = [Self::Renewals, Self::Locks, Self::Jobs];
+
+    pub(super) fn of(kind: Kind) -> Self {
+        match kind {
+            Kind::Lock => Self::Locks,
+            Kind::Renewal => Self::Renewals,
+            Kind::JobChange | Kind::Read => Self::Jobs,
+        }
+    }
+}
+
+/// One value for each [`Purpose`].
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ByPurpose<T> {
+    pub(super) locks: T,
+    pub(super) renewals: T,
+    pub(super) jobs: T,
+}
+
+impl<T> ByPurpose<T> {
+    pub(super) fn from_fn(value_of: impl Fn(Purpose) -> T) -> Self {
+        Self {
+            locks: value_of(Purpose::Locks),
+            renewals: value_of(Purpose::Renewals),
+            jobs: value_of(Purpose::Jobs),
+        }
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = &T> {
+        [&self.locks, &self.renewals, &self.jobs].into_iter()
+    }
+}
+
+impl<T> Index<Purpose> for ByPurpose<T> {
+    type Output = T;
+
+    fn index(&self, purpose: Purpose) -> &T {
+        match purpose {
+            Purpose::Locks => &self.locks,
+            Purpose::Renewals => &self.renewals,
+            Purpose::Jobs => &self.jobs,
+        }
+    }
+}
+
+impl<T> IndexMut<Purpose> for ByPurpose<T> {
+    fn index_mut(&mut self, purpose: Purpose) -> &mut T {
+        match purpose {
+            Purpose::Locks => &mut self.locks,
+            Purpose::Renewals => &mut self.renewals,
+            Purpose::Jobs => &mut self.jobs,
+        }
+    }
+}
