@@ -26,9 +26,14 @@ pub(super) struct Encoded {
     /// Notified when the request has been written to the socket. If set, the pool sends the
     /// request without delay.
     pub(super) written: Option<Arc<Notify>>,
-    /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
-    /// `(token, None)` for a release, `(token, Some((value, ttl)))` for an acquire.
-    parameters: Option<(String, Option<(String, i64)>)>,
+    /// `None` if the fast-path SQL procedure `run_one_lock` cannot run this request.
+    fast_path: Option<FastPath>,
+}
+
+#[derive(Clone)]
+enum FastPath {
+    Release { token: String },
+    Acquire { token: String, value: String, ttl_ms: i64 },
 }
 
 impl Encoded {
@@ -53,13 +58,15 @@ impl From<Request<'_>> for Encoded {
             _ => &[],
         };
         let mut encoded = Self::new(&request, names);
-        encoded.parameters = match request {
+        encoded.fast_path = match request {
             // Do not use the fast path `run_one_lock` if the request contains NUL or U+0001. The
             // JSON encoding escapes both with `json::ESCAPE`, but `run_one_lock` takes unescaped
             // text.
             _ if encoded.json.contains(json::ESCAPE) => None,
             Request::Release(release) if release.keep_ms == Some(0) && release.successor.is_none() => {
-                Some((release.token.to_string(), None))
+                Some(FastPath::Release {
+                    token: release.token.to_string(),
+                })
             }
             Request::Acquire(acquire)
                 if acquire.mode == "exclusive"
@@ -67,8 +74,11 @@ impl From<Request<'_>> for Encoded {
                     && acquire.max_result_len.is_none()
                     && acquire.fences.is_none() =>
             {
-                let ttl_ms = acquire.ttl_ms.cast_signed();
-                Some((acquire.token.to_string(), Some((acquire.value, ttl_ms))))
+                Some(FastPath::Acquire {
+                    token: acquire.token.to_string(),
+                    value: acquire.value,
+                    ttl_ms: acquire.ttl_ms.cast_signed(),
+                })
             }
             _ => None,
         };
@@ -80,9 +90,8 @@ pub(super) struct Batch {
     pub(super) len: usize,
     pub(super) written: Vec<Arc<Notify>>,
     json: String,
-    /// The extra arguments for the fast-path SQL procedure `run_one_lock`, or `None` if this batch
-    /// needs the general procedure `run`.
-    one_lock: Option<([Option<String>; 4], Option<i64>)>,
+    /// `None` if this batch needs the general procedure `run`.
+    one_lock: Option<OneLock>,
 }
 
 impl Batch {
@@ -92,7 +101,7 @@ impl Batch {
             len: requests.len(),
             written: requests.iter().filter_map(|request| request.written.clone()).collect(),
             json: format!("[{}]", texts.join(",")),
-            one_lock: one_lock(requests),
+            one_lock: OneLock::of(requests),
         }
     }
 
@@ -105,27 +114,52 @@ impl Batch {
     /// statement's parameters.
     pub(super) fn statement(&self) -> (usize, Vec<&(dyn ToSql + Sync)>) {
         let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![&self.json];
-        let Some((texts, ttl_ms)) = &self.one_lock else {
+        let Some(lock) = &self.one_lock else {
             return (0, parameters);
         };
-        parameters.extend(texts.iter().map(|text| text as &(dyn ToSql + Sync)));
-        parameters.push(ttl_ms);
+        parameters.extend_from_slice(&[
+            &lock.name,
+            &lock.released_token,
+            &lock.acquired_token,
+            &lock.value,
+            &lock.ttl_ms,
+        ]);
         (1, parameters)
     }
 }
 
-/// Builds the arguments for the fast-path SQL procedure `run_one_lock`. Returns `None` unless the
-/// batch is a release, an acquire, or a release and then an acquire of the same lock.
-fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 4], Option<i64>)> {
-    let (mut texts, mut ttl_ms) = ([const { None }; 4], None);
-    for mut request in requests {
-        let (name, (token, acquire)) = (request.names.pop(), request.parameters?);
-        let (value, ttl) = acquire.unzip();
-        let place = if ttl.is_none() { 1 } else { 2 };
-        if ttl_ms.is_some() || texts[place].is_some() || (texts[0].is_some() && texts[0] != name) {
-            return None;
+/// The extra arguments for the fast-path SQL procedure `run_one_lock`. `None` is sent as NULL.
+#[derive(Default)]
+struct OneLock {
+    name: Option<String>,
+    released_token: Option<String>,
+    acquired_token: Option<String>,
+    value: Option<String>,
+    ttl_ms: Option<i64>,
+}
+
+impl OneLock {
+    /// Returns `None` unless the batch is a release, an acquire, or a release and then an acquire
+    /// of the same lock.
+    fn of(requests: Vec<Encoded>) -> Option<Self> {
+        let mut lock = Self::default();
+        for mut request in requests {
+            let name = request.names.pop();
+            let is_other_lock = lock.name.is_some() && lock.name != name;
+            if is_other_lock || lock.acquired_token.is_some() {
+                return None;
+            }
+            lock.name = name;
+            match request.fast_path? {
+                FastPath::Release { .. } if lock.released_token.is_some() => return None,
+                FastPath::Release { token } => lock.released_token = Some(token),
+                FastPath::Acquire { token, value, ttl_ms } => {
+                    lock.acquired_token = Some(token);
+                    lock.value = Some(value);
+                    lock.ttl_ms = Some(ttl_ms);
+                }
+            }
         }
-        (texts[0], texts[place], texts[3], ttl_ms) = (name, Some(token), value, ttl);
+        Some(lock)
     }
-    Some((texts, ttl_ms))
 }
