@@ -124,10 +124,12 @@ impl Connection {
         let writes = Arc::<Writes>::default();
         let (client, mut messages) = endpoint.log_in(login, &writes).await?;
         let is_unconfirmed = Arc::<AtomicBool>::default();
-        let (warned, subscribers) = (Arc::clone(&is_unconfirmed), Arc::clone(topics));
+        let warned = Arc::clone(&is_unconfirmed);
+        let subscribers = Arc::clone(topics);
         let closed = CancellationToken::new();
         let open = closed.clone().drop_guard();
-        let (probe, probed) = (Uuid::new_v4(), CancellationToken::new());
+        let probe = Uuid::new_v4();
+        let probed = CancellationToken::new();
         let arrived = probed.clone();
         let driver = async move {
             let _open = open;
@@ -229,10 +231,8 @@ impl Connection {
 
     /// Sends a test notification, which cancels `receiver.probed` if it arrives.
     pub(super) async fn send_probe_to(&self, receiver: &Self) -> BackendResult<()> {
-        let (query, payload) = (
-            format!("SELECT pg_notify('{PROBE_CHANNEL}', $1)"),
-            receiver.probe.to_string(),
-        );
+        let query = format!("SELECT pg_notify('{PROBE_CHANNEL}', $1)");
+        let payload = receiver.probe.to_string();
         query_primary(&self.client, &query, &[(&payload, Type::TEXT)])
             .await
             .map(drop)
@@ -280,7 +280,9 @@ impl Connection {
         let mut parts = parts.map_err(|_| unreadable_reply())?.into_iter();
         let replies = parts.next();
         if !self.topics.is_listening() {
-            parts.for_each(|message| self.topics.deliver(message));
+            for message in parts {
+                self.topics.deliver(message);
+            }
         }
         match replies {
             Some(Value::Array(replies)) if replies.len() == batch.len => Ok(replies),

@@ -49,9 +49,11 @@ impl Connector {
     /// suspended server may have to start. A reconnect does not, because renewals would be delayed
     /// while it hangs.
     pub(super) fn first_timeout(&self) -> Duration {
+        if self.has_connected.load(Ordering::Relaxed) {
+            return Duration::ZERO;
+        }
         let timeout = self.endpoints.first().and_then(|endpoint| endpoint.connect_timeout);
-        let is_first = !self.has_connected.load(Ordering::Relaxed);
-        timeout.filter(|_| is_first).unwrap_or_default()
+        timeout.unwrap_or_default()
     }
 
     pub(super) async fn connect(&self) -> BackendResult<Connection> {

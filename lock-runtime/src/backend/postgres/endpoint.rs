@@ -58,7 +58,8 @@ impl Endpoint {
         let parameters = Parameters::read(url)?;
         let mut config = login_config(&parameters);
         let servers = servers(&parameters)?;
-        let (keepalive, connect_timeout) = (keepalive(&parameters)?, seconds(&parameters, "connect_timeout")?);
+        let keepalive = keepalive(&parameters)?;
+        let connect_timeout = seconds(&parameters, "connect_timeout")?;
         let tls = TlsSettings::new(&parameters, settings.tls.as_ref())?;
         config
             .channel_binding(tls.channel_binding)
@@ -133,8 +134,9 @@ impl Endpoint {
         // `sslmode=prefer` if the server offers no TLS: the first attempt was then already
         // unencrypted.
         let is_new = began_tls || first_mode == SslMode::Disable;
-        let Some(second_mode) = second_mode.filter(|_| is_new && depends_on_tls(&first)) else {
-            return Err(first);
+        let second_mode = match second_mode {
+            Some(mode) if is_new && depends_on_tls(&first) => mode,
+            _ => return Err(first),
         };
         let (mut with_tls, without_tls) = match self.attempt(&mut config, second_mode, writes).await {
             Ok(connected) => {
@@ -332,7 +334,7 @@ fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
     let is_on = parameters.number("keepalives")? != Some(0);
     let user_timeout = parameters.number("tcp_user_timeout")?;
     Ok(Keepalive {
-        idle: idle.filter(|_| is_on),
+        idle: if is_on { idle } else { None },
         interval: seconds(parameters, "keepalives_interval")?,
         count: parameters.number("keepalives_count")?.filter(|count| *count > 0),
         user_timeout: user_timeout.map_or(default.user_timeout, |millis| Duration::from_millis(millis.into())),

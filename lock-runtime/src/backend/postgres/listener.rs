@@ -18,13 +18,15 @@ use crate::backend::{Applied, BackendResult};
 use crate::background::backoff::JitteredBackoff;
 
 const CHANNEL: &str = "distributed_lock";
-const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// A standby then pings with every second poll.
 const PING_INTERVAL: Duration = Duration::from_secs(9);
 /// How long a test notification may take to arrive, after the server has confirmed it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delays before a `notifications_url` that has delivered nothing is tried again.
-const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+const MIN_PROBE_DELAY: Duration = Duration::from_secs(10);
+const MAX_PROBE_DELAY: Duration = Duration::from_secs(600);
 
 /// Receives notifications until the future is dropped.
 pub(super) async fn run(connector: Arc<Connector>, pool: Arc<Pool>) {
@@ -43,7 +45,7 @@ pub(super) async fn run(connector: Arc<Connector>, pool: Arc<Pool>) {
             never = listener.follow_renewals().then(|()| pending()) => never,
         };
         listener.listen_directly(connection).await;
-        sleep(RECONNECT_BACKOFF.0).await;
+        sleep(MIN_RECONNECT_DELAY).await;
     }
 }
 
@@ -59,7 +61,7 @@ impl Listener {
     /// Returns if there is a pooler. It accepts `LISTEN`, but then lends the server's session to
     /// other clients.
     async fn follow_renewals(&self) {
-        let mut delays = backoff(RECONNECT_BACKOFF);
+        let mut delays = reconnect_backoff();
         loop {
             self.connector.topics.until_subscribed().await;
             // Other requests report the failures of the main URL.
@@ -68,7 +70,7 @@ impl Listener {
                     return;
                 }
                 if self.listen_beside_renewals(connection).await.is_ok() {
-                    delays = backoff(RECONNECT_BACKOFF);
+                    delays = reconnect_backoff();
                 }
             }
             sleep(delays.next()).await;
@@ -112,7 +114,8 @@ impl Listener {
 
     /// Returns a connection to `notifications_url` on which a notification has arrived.
     async fn open_direct(&self, endpoints: &[Endpoint]) -> Connection {
-        let (mut after_failure, mut after_silence) = (backoff(RECONNECT_BACKOFF), backoff(PROBE_BACKOFF));
+        let mut after_failure = reconnect_backoff();
+        let mut after_silence = JitteredBackoff::new(MIN_PROBE_DELAY, MAX_PROBE_DELAY);
         let mut reported = None;
         loop {
             self.connector.topics.until_subscribed().await;
@@ -203,6 +206,6 @@ async fn in_time<T>(query: impl Future<Output = BackendResult<T>>) -> BackendRes
     timeout(OPEN_TIMEOUT, query).await.map_err(|_| no_reply(Applied::No))?
 }
 
-fn backoff((shortest, longest): (Duration, Duration)) -> JitteredBackoff {
-    JitteredBackoff::new(shortest, longest)
+fn reconnect_backoff() -> JitteredBackoff {
+    JitteredBackoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY)
 }

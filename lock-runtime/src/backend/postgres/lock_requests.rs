@@ -295,8 +295,11 @@ impl From<Lock> for HeldLock {
     fn from(lock: Lock) -> Self {
         let mut stored = StoredLock::new(lock.value, Some(Duration::from_millis(lock.remaining_ms)));
         stored.tie = lock.tie.map(|tie| {
-            let (pid, value, overdue) = (tie.pid, tie.value, Duration::from_millis(tie.overdue_ms));
-            Box::new(OpenTie { pid, value, overdue })
+            Box::new(OpenTie {
+                pid: tie.pid,
+                value: tie.value,
+                overdue: Duration::from_millis(tie.overdue_ms),
+            })
         });
         let process = |(value, calls)| WaitingProcess { value, calls };
         Self {

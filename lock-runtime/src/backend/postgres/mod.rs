@@ -189,7 +189,12 @@ impl PostgresBackend {
         let policy = |error: &BackendError| {
             let may_recover = !error.kind.is_final() && error::wrong_part(error).is_some();
             let delay = LOGIN_RETRY_DELAY.mul_f64(0.5 + fastrand::f64());
-            ((may_recover || error::is_server_full(error)) && !retries.left().is_zero()).then_some(delay)
+            let may_succeed = may_recover || error::is_server_full(error);
+            if may_succeed && !retries.left().is_zero() {
+                Some(delay)
+            } else {
+                None
+            }
         };
         let pool = &self.database.pool;
         let connect = async |kind: Kind| retry(&deadline, policy, || pool.connect(kind, deadline.left())).await;
@@ -267,7 +272,9 @@ impl PostgresBackend {
     ) -> BackendFuture<'static, T> {
         let is_write = matches!(request, Request::ForceRelease { .. } | Request::Forget { .. });
         let is_slow = matches!(request, Request::List { .. } | Request::Register { .. });
-        let (database, request, deadline) = (self.database.clone(), Encoded::from(request), self.deadline(timeout));
+        let database = Arc::clone(&self.database);
+        let request = Encoded::from(request);
+        let deadline = self.deadline(timeout);
         Box::pin(async move {
             let deadline = deadline?;
             // Do not retry a write that may have run: the retry could delete a newer lock or cached
@@ -421,7 +428,8 @@ impl Admin for PostgresBackend {
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
-        let (backend, prefix) = (self.clone(), prefix.to_owned());
+        let backend = self.clone();
+        let prefix = prefix.to_owned();
         Box::pin(stream::try_unfold(String::new(), move |after| {
             let request = Request::List { prefix: &prefix, after };
             let read = |Page { locks, last }| Some((locks.into_iter().flatten().map(HeldLock::from).collect(), last?));
@@ -444,16 +452,22 @@ impl Admin for PostgresBackend {
     }
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        let (kind, key) = ("released by", &*claim.value.token.to_string());
-        let operator = self.send(Request::Recall { kind, key }, REPLY_TIMEOUT);
+        let request = Request::Recall {
+            kind: "released by",
+            key: &claim.value.token.to_string(),
+        };
+        let operator = self.send(request, REPLY_TIMEOUT);
         Box::pin(async move { operator.await.ok().flatten() })
     }
 }
 
 impl ResultBackend for PostgresBackend {
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        let (kind, names) = ("result", [name]);
-        self.send_with_retries(Request::Forget { kind, names }, timeout)
+        let request = Request::Forget {
+            kind: "result",
+            names: [name],
+        };
+        self.send_with_retries(request, timeout)
     }
 
     fn store<'a>(&'a self, request: backend::StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
@@ -506,8 +520,11 @@ impl RecordBackend for PostgresBackend {
     }
 
     fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
-        let (kind, names) = (kind.name(), [name]);
-        self.send_with_retries(Request::Forget { kind, names }, timeout)
+        let request = Request::Forget {
+            kind: kind.name(),
+            names: [name],
+        };
+        self.send_with_retries(request, timeout)
     }
 }
 

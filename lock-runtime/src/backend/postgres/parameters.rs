@@ -199,7 +199,8 @@ impl Parameters {
 
     /// Returns where the value of [`get`](Self::get) comes from.
     pub(super) fn source(&self, name: &str) -> Option<Source> {
-        self.get(name).and(self.values.get(name)).map(|(_, source)| *source)
+        let (value, source) = self.values.get(name)?;
+        if value.is_empty() { None } else { Some(*source) }
     }
 
     /// Looks up the value of the parameter `name` in `choices`. Returns `None` if the parameter is
@@ -226,7 +227,8 @@ impl Parameters {
     /// Builds an error that says where the parameter `name` was set (URL, service file or
     /// environment variable), followed by its name (unless that would repeat it) and `problem`.
     pub(super) fn invalid(&self, name: &str, problem: &str) -> LockError {
-        let variable = KNOWN.iter().find(|known| known.0 == name).and_then(|known| known.1);
+        let entry = KNOWN.iter().find(|(known, _)| *known == name);
+        let variable = entry.and_then(|(_, variable)| *variable);
         match (self.values.get(name), variable) {
             (Some((_, Source::Environment)), Some(var)) => invalid("environment", format!("`{var}` {problem}")),
             (Some((_, Source::ServiceFile)), _) => invalid("service file", format!("`{name}` {problem}")),
@@ -286,12 +288,16 @@ impl Parameters {
             if *name == "sslmode" {
                 value.make_ascii_lowercase();
             }
-            let other = self.values.get(name);
-            if let Some((other, _)) = other.filter(|other| other.1 == source && other.0 != value) {
-                match strength(&value).zip(strength(other)).filter(|_| *name == "sslmode") {
-                    Some((of_alias, of_other)) if of_alias < of_other => continue,
-                    Some(_) => {}
-                    None => return Err(self.invalid(name, &format!("contradicts `{alias}`; write only `{name}`"))),
+            if let Some((other, other_source)) = self.values.get(name)
+                && *other_source == source
+                && *other != value
+            {
+                let is_other_stricter = match (*name, strength(&value), strength(other)) {
+                    ("sslmode", Some(of_alias), Some(of_other)) => of_alias < of_other,
+                    _ => return Err(self.invalid(name, &format!("contradicts `{alias}`; write only `{name}`"))),
+                };
+                if is_other_stricter {
+                    continue;
                 }
             }
             self.set(name, value, source);
@@ -459,8 +465,8 @@ pub(super) fn user_file(unix: &str, windows: &str) -> Option<PathBuf> {
 }
 
 fn known(name: &str) -> Option<&'static str> {
-    let aliases = ALIASES.iter().map(|alias| alias.0);
-    let names = KNOWN.iter().map(|known| known.0);
+    let aliases = ALIASES.iter().map(|(alias, _)| *alias);
+    let names = KNOWN.iter().map(|(name, _)| *name);
     names.chain(aliases).find(|known| *known == name)
 }
 

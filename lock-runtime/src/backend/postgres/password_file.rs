@@ -56,10 +56,11 @@ fn find(text: &str, login: &[String; 4]) -> Option<String> {
             // address such as `::1` match even if its colons are not escaped, as in libpq.
             let unescaped = || rest.strip_prefix(wanted.as_str())?.strip_prefix(':');
             let (field, after) = split_field(rest);
-            let escaped = after.filter(|_| field == *wanted);
+            let escaped = if field == *wanted { after } else { None };
             rest.strip_prefix("*:").or(escaped).or_else(unescaped)
         })?;
-        Some(split_field(rest).0)
+        let (password, _) = split_field(rest);
+        Some(password)
     });
     password.filter(|password| !password.is_empty())
 }
@@ -67,7 +68,8 @@ fn find(text: &str, login: &[String; 4]) -> Option<String> {
 /// Splits `line` at the first unescaped colon. Returns the field before it, with backslash escapes
 /// resolved, and the text after it.
 fn split_field(line: &str) -> (String, Option<&str>) {
-    let (mut field, mut letters) = (String::new(), line.chars());
+    let mut field = String::new();
+    let mut letters = line.chars();
     while let Some(letter) = letters.next() {
         match letter {
             ':' => return (field, Some(letters.as_str())),

@@ -118,7 +118,9 @@ impl Schema<'_> {
         }
         let refusal = error.as_db_error().map(|refusal| refusal.message().to_owned());
         let mut failure = classify(error);
-        if let Some(refusal) = refusal.filter(|_| failure.kind.is_final()) {
+        if let Some(refusal) = refusal
+            && failure.kind.is_final()
+        {
             failure.reason = format!(
                 "the schema `distributed_lock` is missing or too old, and this database role cannot install it (cause: \
                  {refusal}); as the database owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which \

@@ -125,7 +125,9 @@ impl SharedEncryption {
     };
 
     pub(super) fn new(settings: &TlsSettings<'_>, provider: Option<Arc<CryptoProvider>>) -> Result<Self, LockError> {
-        let (parameters, builder, mode) = (settings.parameters, settings.builder, settings.mode);
+        let parameters = settings.parameters;
+        let builder = settings.builder;
+        let mode = settings.mode;
         if mode == Mode::Disable {
             return Ok(Self::OFF);
         }
@@ -255,12 +257,13 @@ fn mode(parameters: &Parameters, builder: Option<&Tls>) -> Result<Mode, LockErro
     let written = parameters.choice("sslmode", MODES)?;
     let minimum = minimum_mode(parameters, written)?;
     if builder.is_some() {
-        return match written.filter(|_| parameters.source("sslmode") == Some(Source::Url)) {
-            Some(Mode::Disable) => Err(parameters.invalid(
+        let is_in_url = parameters.source("sslmode") == Some(Source::Url);
+        return match written {
+            Some(Mode::Disable) if is_in_url => Err(parameters.invalid(
                 "sslmode",
                 "is `disable`, but certificates are set with `.tls(…)`; write `sslmode=verify-full`",
             )),
-            Some(Mode::VerifyCa) => Ok(Mode::VerifyCa),
+            Some(Mode::VerifyCa) if is_in_url => Ok(Mode::VerifyCa),
             _ => Ok(Mode::VerifyFull),
         };
     }

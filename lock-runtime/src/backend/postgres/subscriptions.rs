@@ -91,7 +91,9 @@ impl Subscriptions {
     pub(super) fn set_listening(&self, is_listening: bool) {
         self.is_listening.store(is_listening, Ordering::Release);
         let topics: Vec<_> = self.by_name.lock().values().filter_map(Weak::upgrade).collect();
-        topics.iter().for_each(|topic| topic.notify());
+        for topic in &topics {
+            topic.notify();
+        }
     }
 }
 

@@ -21,7 +21,8 @@ const TTL: Duration = Duration::from_secs(4);
 
 /// Returns the script of a next version, which adds a column to the busiest tables.
 fn next_script() -> String {
-    let (current, next) = (CURRENT.version, CURRENT.version + 1);
+    let current = CURRENT.version;
+    let next = current + 1;
     let migration = ["job", "waiter", "holder"]
         .map(|table| format!("ALTER TABLE distributed_lock.{table} ADD note text NOT NULL DEFAULT '';"));
     SCHEMA
@@ -50,13 +51,17 @@ async fn work(locks: &LockManager, log: &Log) {
 
 #[tokio::test]
 async fn migration_behind_open_transactions_fails_no_call_and_costs_no_lease() {
-    let (database, sql) = (TestDatabase::new(), next_script());
-    let (url, version) = (database.url(), CURRENT.version + 1);
+    let database = TestDatabase::new();
+    let url = database.url();
+    let sql = next_script();
+    let version = CURRENT.version + 1;
     let next = Schema { version, sql: &sql };
-    let (locks, log) = (LockManager::connect(&url).await.unwrap(), Log::default());
+    let locks = LockManager::connect(&url).await.unwrap();
+    let log = Log::default();
     let renewed = locks.lock("renewed").ttl(TTL).acquire().await.unwrap();
     let tied = locks.lock("tied").ttl(TIMEOUT).acquire().await.unwrap();
-    let (transaction, tie) = (session(&url, "BEGIN").await, tied.lease().tie().unwrap());
+    let transaction = session(&url, "BEGIN").await;
+    let tie = tied.lease().tie().unwrap();
     transaction.client.execute(Tie::SQL, &[&tie.value()]).await.unwrap();
 
     let is_migrated = Cell::new(false);
@@ -82,9 +87,8 @@ async fn migration_behind_open_transactions_fails_no_call_and_costs_no_lease() {
             }
             reader.client.batch_execute("COMMIT").await.unwrap();
         };
-        tokio::join!(installer.client.batch_execute(&sql), end_reader)
-            .0
-            .unwrap();
+        let (migrated, ()) = tokio::join!(installer.client.batch_execute(&sql), end_reader);
+        migrated.unwrap();
         assert!(next.is_installed(&installer).await.unwrap());
         is_migrated.set(true);
     };
@@ -125,14 +129,17 @@ async fn client_that_waits_for_another_installer_leaves_its_connection_free() {
         first.client.batch_execute("ROLLBACK").await.unwrap();
     };
     let both = async { tokio::join!(CURRENT.install(&second), use_connection) };
-    timeout(TIMEOUT, both).await.unwrap().0.unwrap();
+    let (installed, ()) = timeout(TIMEOUT, both).await.unwrap();
+    installed.unwrap();
     assert!(CURRENT.is_installed(&second).await.unwrap());
 }
 
 #[tokio::test]
 async fn client_migrates_once_and_keeps_held_locks() {
-    let (database, sql) = (TestDatabase::new(), next_script());
-    let (url, version) = (database.url(), CURRENT.version + 1);
+    let database = TestDatabase::new();
+    let url = database.url();
+    let sql = next_script();
+    let version = CURRENT.version + 1;
     let locks = LockManager::connect(&url).await.unwrap();
     let guard = locks.lock("held").acquire().await.unwrap();
     let installer = session(&url, "").await;
