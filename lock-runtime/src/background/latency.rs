@@ -3,9 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The minimum and maximum time to wait for a reply before suspecting a dead connection.
-/// [`Latency::stall_timeout`] may exceed the maximum if the server is slow.
-pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+/// The shortest time to wait for a reply before suspecting a dead connection.
+pub(crate) const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
+/// The longest such time. [`Latency::stall_timeout`] may exceed it if the server is slow.
+pub(crate) const MAX_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// When a connection is silent and a second connection to the same server gets a reply, wait this
 /// much longer before treating the silent one as dead. If the server was only paused, it replies on
 /// both at about the same time.
@@ -42,7 +43,7 @@ impl Latency {
     /// Returns how long to wait for a reply before suspecting a dead connection. `left` is the time
     /// until the request's deadline.
     pub(crate) fn stall_timeout(&self, left: Duration) -> Duration {
-        let least = (left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
+        let least = (left / 3).clamp(MIN_STALL_TIMEOUT, MAX_STALL_TIMEOUT);
         // Give a slow server longer, but keep half of `left` for the retry.
         self.at_least(least).min(least.max(left / 2))
     }

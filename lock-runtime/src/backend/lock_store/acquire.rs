@@ -17,7 +17,7 @@ use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released, StoredLock, deadline,
 };
 use crate::background::clock::Clock;
-use crate::background::latency::STALL_TIMEOUT;
+use crate::background::latency::MAX_STALL_TIMEOUT;
 use crate::background::runtime::{Deadline, Elapsed};
 
 const MAX_RECENT_KEYS: usize = 256;
@@ -40,7 +40,7 @@ pub(super) async fn acquire(
         token: claim.value.text().into(),
         request: *request,
         timeout,
-        stall_timeout: background.latency.at_least(STALL_TIMEOUT.1),
+        stall_timeout: background.latency.at_least(MAX_STALL_TIMEOUT),
         permit_timeout: background.latency.at_least(PERMIT_TIMEOUT),
         clock: background.clock,
         is_decided: AtomicBool::new(false),

@@ -31,7 +31,7 @@ use crate::backend::postgres::connector::Connector;
 use crate::backend::postgres::error::no_reply;
 use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture};
 use crate::background::backoff::JitteredBackoff;
-use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
+use crate::background::latency::{MAX_STALL_TIMEOUT, STALL_GRACE};
 
 const MIN_LOGIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_LOGIN_BACKOFF: Duration = Duration::from_secs(2);
@@ -261,7 +261,7 @@ async fn until_replaceable(silent: &SilentSession, witness: &Connection) -> Back
         let is_slow = in_time(witness.is_server_slow(&silent.connection)).await?;
         let left = silent.deadline.saturating_duration_since(Instant::now());
         let pause = if is_slow {
-            left.clamp(STALL_GRACE, STALL_TIMEOUT.1)
+            left.clamp(STALL_GRACE, MAX_STALL_TIMEOUT)
         } else {
             STALL_GRACE
         };

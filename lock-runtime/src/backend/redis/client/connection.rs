@@ -18,7 +18,7 @@ use super::reply;
 use super::script::{ScriptCall, SentScripts};
 use crate::backend::{Applied, BackendError, BackendResult, admit};
 use crate::background::clock::BootInstant;
-use crate::background::latency::{Latency, STALL_TIMEOUT};
+use crate::background::latency::{Latency, MIN_STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
 
 /// Limits the acquires in flight, so that renewals and releases never queue behind more than this
@@ -239,7 +239,7 @@ impl Connection {
         // If less than the minimum stall timeout has passed, the request is overdue only because
         // its deadline was very short. That can happen on a healthy connection, so give the request
         // up without marking the connection as stalled.
-        if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
+        if deadline.runtime().clock.now().since(sent) < MIN_STALL_TIMEOUT {
             return;
         }
         loop {

@@ -27,7 +27,7 @@ use super::{url, version};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
-use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
+use crate::background::latency::{MAX_STALL_TIMEOUT, STALL_GRACE};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::sync::Mutex;
 
@@ -89,7 +89,7 @@ impl Connections {
     pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
         match self.0.current_connection() {
             Some(connection) => Ok(connection),
-            None => Box::pin(self.open(&deadline.within(STALL_TIMEOUT.1))).await,
+            None => Box::pin(self.open(&deadline.within(MAX_STALL_TIMEOUT))).await,
         }
     }
 
