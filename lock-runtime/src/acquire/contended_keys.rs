@@ -82,10 +82,10 @@ impl ContendedKeys {
         }
     }
 
-    pub(super) fn reserves_until(&self) -> BootInstant {
+    pub(super) fn reserves_until(&self) -> Option<BootInstant> {
         match self.phase {
-            Phase::Reserving { until } => until,
-            Phase::NotRefused | Phase::Behind(_) => BootInstant::NEVER,
+            Phase::Reserving { until } => Some(until),
+            Phase::NotRefused | Phase::Behind(_) => None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Acquires a lease. Every call runs the loop in [`Acquirer::acquire`], whatever its mode and
+//! Acquires a lease. Every call passes through the states in [`call`], whatever its mode and
 //! backend. `ARCHITECTURE.md` explains why no waiter starves, and why fencing tokens stay in order.
 
 mod acquirer;
@@ -26,19 +26,11 @@ mod waiter_claim;
 use std::sync::Arc;
 
 pub(crate) use self::acquirer::Acquirer;
-use self::call::{AcquireCall, Reply};
+use self::call::AcquireCall;
+pub(crate) use self::call::Acquisition;
 use crate::error::LockError;
 use crate::key::Keys;
-use crate::lease::handle::LeaseHandle;
 use crate::options::ResolvedOptions;
-
-/// What a successful call gets.
-pub(crate) enum Acquisition {
-    Lease(LeaseHandle),
-    /// The cached result of a call with `once`, which takes no lock.
-    #[cfg_attr(not(feature = "once"), expect(dead_code, reason = "no call asks for a result"))]
-    Cached(Arc<str>),
-}
 
 impl Acquirer {
     /// Acquires all locks of `keys`, or none. The keys must already include the namespace.
@@ -53,22 +45,7 @@ impl Acquirer {
         if options.wait.backend.is_none() {
             self.breaker.admit(keys.first())?;
         }
-        loop {
-            let reply = match call.wait_until_due().await? {
-                Some(grant) => Reply::Granted(grant),
-                None => call.request().await?,
-            };
-            match reply {
-                Reply::Granted(grant) => {
-                    if let Some(lease) = call.start_lease(*grant)? {
-                        return Ok(Acquisition::Lease(lease));
-                    }
-                }
-                Reply::Cached(record) => return Ok(Acquisition::Cached(record)),
-                Reply::Refused(refusal, timing) => call.wait_or_give_up(&refusal, timing)?,
-                Reply::Failed(failure, timing) => call.retry_or_give_up(failure, timing)?,
-            }
-        }
+        call.run().await
     }
 }
 

@@ -29,6 +29,15 @@ pub(super) struct Polls {
     last_missed_turn: BootInstant,
 }
 
+/// A waiter's position on the server, as far as it affects its polls.
+#[derive(Clone, Copy)]
+pub(super) struct OnServer {
+    /// Which releases the waiter's subscription hears of.
+    pub(super) coverage: Coverage,
+    /// How much longer than [`MAX_POLL_INTERVAL`] the waiter may sleep.
+    pub(super) sleep: Duration,
+}
+
 /// All that decides how often a waiter polls.
 #[derive(Debug, Clone, Copy)]
 struct Wait {
@@ -123,17 +132,16 @@ impl Polls {
         longest.saturating_sub(MAX_POLL_INTERVAL)
     }
 
-    /// Returns the time until the next poll. If the waiter has a position on the server, `position`
-    /// has the coverage of its subscription, and the sleep that its request has announced.
+    /// Returns the time until the next poll.
     pub(super) fn delay(
         &mut self,
         options: &ResolvedOptions,
         holder: &StoredLock,
         turns: u32,
         timing: Timing,
-        position: Option<(Coverage, Duration)>,
+        position: Option<OnServer>,
     ) -> Duration {
-        let (coverage, sleep) = position.unzip();
+        let coverage = position.map(|position| position.coverage);
         if self.last_holder.0 != token_of(&holder.value) {
             self.last_holder = (token_of(&holder.value).to_owned(), timing.replied);
             // The lock is kept for this waiter until it polls, so poll fast in a queue that moves.
@@ -152,7 +160,7 @@ impl Polls {
         let (shortest, longest) = interval_on_backend(options, wait).into_inner();
         let delay = shortest + longest.saturating_sub(shortest).mul_f64(fastrand::f64());
         let limits = [
-            sleep.map(|sleep| MAX_POLL_INTERVAL + sleep),
+            position.map(|position| MAX_POLL_INTERVAL + position.sleep),
             // Nothing announces an expiry. Servers round the ttl down to milliseconds.
             holder.remaining.map(|left| left + Duration::from_millis(1)),
             // Only a refusal logs the warning about an open tie.

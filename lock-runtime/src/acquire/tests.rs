@@ -20,6 +20,7 @@ use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, 
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
+use crate::lease::handle::LeaseHandle;
 use crate::manager::ManagerInner;
 use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, active_leases, failed, lease, ms, unknown, unsent};
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};

@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::DropGuard;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::queue::{Place, QueueName};
+use super::queue::{Place, Queue, QueueName};
 use super::waiter_claim::WaiterClaim;
 use crate::background::clock::BootInstant;
 use crate::options::{LockMode, ResolvedOptions, Role};
@@ -39,6 +39,16 @@ pub(super) struct QueueEntry {
 }
 
 impl Waiter {
+    /// Returns true if the call polls the server for `queue`, which is its own. The first call
+    /// does. So does one that was overtaken there while the server stores its claim.
+    pub(super) fn polls_for(&self, queue: &Queue) -> bool {
+        let is_first = self
+            .entry
+            .as_ref()
+            .is_some_and(|entry| !queue.has_call_before(entry.place));
+        is_first || self.claim.is_stored()
+    }
+
     /// Returns the time that determines the call's position in the server's wait queues.
     pub(super) fn waited(&self, now: BootInstant) -> Duration {
         match &self.entry {

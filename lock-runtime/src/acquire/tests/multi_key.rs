@@ -256,17 +256,17 @@ fn waiter_reserves_free_keys_for_growing_periods() {
         keys.record(&refusal, ms(50), at(now));
         (keys.waits_for(&both), keys.reserves_until())
     };
-    let behind_b = (WaitsFor::Key(1), BootInstant::NEVER);
+    let behind_b = (WaitsFor::Key(1), None);
     assert_eq!(refuse(&[(0, 9), (1, 8)], 0), behind_b);
     for (start, period) in [(0, 800), (1_000, 1_200), (3_000, 1_800)] {
         assert_eq!(refuse(&[(0, 7), (1, 8)], start), behind_b);
-        let reserving = (WaitsFor::All, at(start + period));
+        let reserving = (WaitsFor::All, Some(at(start + period)));
         assert_eq!(refuse(&[(0, 10)], start), reserving);
         assert_eq!(refuse(&[(1, 8)], start + period - 1), reserving);
         assert_eq!(refuse(&[(1, 8)], start + period), behind_b);
     }
     assert_eq!(refuse(&[(0, 11), (1, 8)], 5_000), behind_b);
-    let behind_a = (WaitsFor::Key(0), BootInstant::NEVER);
+    let behind_a = (WaitsFor::Key(0), None);
     assert_eq!(
         refuse(&[(0, 11)], 7_701),
         behind_a,

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 
 use super::*;
-use crate::acquire::polls::Polls;
+use crate::acquire::polls::{OnServer, Polls};
 use crate::backend::Coverage;
 use crate::lease::active_leases::Waiters as _;
 use crate::manager::mock_backend::claim;
@@ -322,7 +322,10 @@ fn waiter_without_notifications_polls_fast_while_holder_changes() {
             &holder,
             0,
             timing,
-            Some((Coverage::OwnProcess, Duration::ZERO)),
+            Some(OnServer {
+                coverage: Coverage::OwnProcess,
+                sleep: Duration::ZERO,
+            }),
         )
     };
     assert!((0..20).map(|_| delay("first")).max() > Some(ms(100)));

@@ -1,0 +1,201 @@
+//! [`State::Asking`]: what a call's request asks for, and the state that its reply leads to.
+
+use std::time::Duration;
+
+use super::{AcquireCall, Acquisition, State};
+use crate::acquire::grant::{Grant, MAX_FENCES, Timing};
+use crate::acquire::position::Position;
+use crate::acquire::queue::LastReply;
+use crate::acquire::request::Request;
+use crate::acquire::wait_queues::Queues;
+use crate::backend::{
+    AcquireRequest, Acquired, BackendResult, Claim, POSITION_TTL, QueueRequest, SubscribeTo, WaitsFor,
+};
+use crate::background::clock::BootInstant;
+use crate::error::LockError;
+use crate::options::{LockMode, Role};
+
+/// The maximum size of a cached result that each call fetches for itself. Concurrent calls share
+/// one fetch of a larger result.
+const SMALL_RESULT_LEN: usize = 4_096;
+
+/// How the start of a request has turned out.
+enum Start {
+    /// A hand-off has made the request unnecessary.
+    HandedOff(Box<Grant>),
+    Send(Outgoing),
+}
+
+/// What a request takes from the call's waiter and queue.
+struct Outgoing {
+    claim: Claim,
+    waited: Duration,
+    was_woken: bool,
+    /// `Some` if the request asks for a position.
+    queue: Option<PolledQueue>,
+}
+
+/// The local queue for which a call asks for a position.
+struct PolledQueue {
+    /// The index of the queue's key among the call's keys.
+    key_index: usize,
+    calls: u64,
+    all_are_patient: bool,
+}
+
+impl AcquireCall<'_> {
+    pub(super) async fn ask(&mut self) -> Result<State, LockError> {
+        let sent = self.now();
+        self.own_releases.begin_request(&self.acquirer.active_leases);
+        let outgoing = match self.with(|queues| self.start_request(queues, sent))? {
+            Start::HandedOff(grant) => return Ok(State::Granted(grant)),
+            Start::Send(outgoing) => outgoing,
+        };
+        self.position = outgoing
+            .queue
+            .as_ref()
+            .map(|queue| self.next_position(&outgoing.claim, queue, sent));
+        let request = Request {
+            call: self.id,
+            claim: outgoing.claim.clone(),
+            acquire: AcquireRequest {
+                ttl: self.options.lease.ttl,
+                waited: outgoing.waited,
+                max_wait: self.options.wait.holder.unwrap_or_default(),
+                max_result_len: self.options.accepts_result.then_some(SMALL_RESULT_LEN),
+                is_job: self.options.lease.role == Role::Job,
+                queue: self.position.as_ref().map(|position| position.request),
+            },
+            contended: self.contended.keys.clone(),
+            timeout: self.limits.reply_timeout(sent, self.reply_grace()),
+            cancelled: self.cancelled.clone(),
+        };
+        let reply = self.acquirer.send(self.keys, request).await;
+        self.with(|queues| {
+            let waiter = queues.waiters.get_mut(&self.id)?;
+            // A wake-up that came after the request began needs another request.
+            if outgoing.was_woken {
+                waiter.is_woken = false;
+            }
+            // The other calls of the queue can use the result too.
+            if let Some((Ok(Acquired::Cached(_)), _)) = &reply {
+                queues.wake_all(self.id);
+            }
+            Some(())
+        })?;
+        let (reply, replied) = reply.ok_or_else(|| self.interrupted())?;
+        self.read_reply(outgoing.claim, reply, Timing { sent, replied })
+    }
+
+    /// The call that polls for a queue also asks for a position on the server, unless the lock is
+    /// probably free.
+    fn start_request(&self, queues: &mut Queues, now: BootInstant) -> Option<Start> {
+        let (waiter, queue) = queues.get_mut(self.id)?;
+        if let Some(grant) = waiter.claim.take_hand_off() {
+            return Some(Start::HandedOff(grant));
+        }
+        let was_woken = waiter.is_woken;
+        let contended_queue = queue.filter(|queue| !matches!(queue.last_reply, LastReply::None));
+        let Some(queue) = contended_queue else {
+            return Some(Start::Send(Outgoing {
+                claim: waiter.claim.begin_request(),
+                waited: Duration::ZERO,
+                was_woken,
+                queue: None,
+            }));
+        };
+        waiter.claim.mark_contended();
+        let claim = waiter.claim.begin_request();
+        let waited = waiter.waited(now);
+        let queue = if waiter.polls_for(queue) {
+            Some(PolledQueue {
+                key_index: waiter.queue_key().unwrap_or_default(),
+                calls: queue.places.len() as u64,
+                all_are_patient: queues.all_are_patient(self.id),
+            })
+        } else {
+            None
+        };
+        Some(Start::Send(Outgoing {
+            claim,
+            waited,
+            was_woken,
+            queue,
+        }))
+    }
+
+    /// Builds the request for a position on the server.
+    fn next_position(&self, claim: &Claim, queue: &PolledQueue, now: BootInstant) -> Box<Position> {
+        let context = self.acquirer.context();
+        let lease = &self.options.lease;
+        // Round to whole seconds to keep the value stable: PostgreSQL rewrites the waiter's row
+        // whenever the value changes.
+        let position_ttl = POSITION_TTL + Duration::from_secs((self.latency() * 2).as_secs());
+        // Only the call's own request checks its other keys, and looks for a cached result.
+        let must_ask = self.keys.are_several() || self.options.accepts_result;
+        let may_hand_off = !must_ask && claim.is_plain() && context.hand_off;
+        // A direct grant has a short ttl, so it needs a renewal. `hand_off(false)` rules that out.
+        let may_be_granted = !must_ask && lease.renew_every.is_some() && context.hand_off;
+        let waits_for = self.contended.waits_for(self.keys);
+        // A call that reserves free keys must show that it is alive.
+        let reserves = self.keys.are_several() && waits_for == WaitsFor::All;
+        let may_sleep = !reserves && queue.all_are_patient;
+        let to = if self.acquirer.queues.has_positions {
+            SubscribeTo::Grant(claim)
+        } else {
+            SubscribeTo::Release(self.keys.all()[queue.key_index].name())
+        };
+        // Subscribe before the request, so that the call misses no later release.
+        let subscription = context.backend.subscribe(to);
+        let request = QueueRequest {
+            request_number: self.position.as_ref().map_or(1, |last| last.request.request_number + 1),
+            fences: if may_hand_off { queue.calls.min(MAX_FENCES) } else { 1 },
+            calls: queue.calls,
+            grant_ttl: if may_be_granted {
+                lease.ttl.min(position_ttl)
+            } else {
+                Duration::ZERO
+            },
+            position_ttl,
+            arrival: if self.keys.are_several() {
+                self.contended.arrival
+            } else {
+                None
+            },
+            sleep: if may_sleep {
+                self.polls.sleep(self.options, now, subscription.coverage())
+            } else {
+                Duration::ZERO
+            },
+            waits_for,
+            only_looks: false,
+        };
+        Box::new(Position {
+            subscription,
+            claim: claim.clone(),
+            request,
+            sent: now,
+        })
+    }
+
+    fn read_reply(&mut self, claim: Claim, reply: BackendResult<Acquired>, timing: Timing) -> Result<State, LockError> {
+        let context = self.acquirer.context();
+        self.acquirer.breaker.record_reply(&reply, timing);
+        self.outage
+            .record(context, self.keys.first(), &reply, timing.sent, timing.replied);
+        match reply {
+            Ok(Acquired::Granted { fences, free_permits }) => {
+                let mut grant = Grant::new(claim, fences, self.options.lease.ttl, timing, &self.options.lease);
+                grant.room = match self.options.mode {
+                    LockMode::Shared => usize::MAX,
+                    LockMode::Exclusive | LockMode::Permits(_) => free_permits as usize,
+                };
+                Ok(State::Granted(Box::new(grant)))
+            }
+            Ok(Acquired::Cached(Some(record))) => Ok(State::Done(Acquisition::Cached(record))),
+            Ok(Acquired::Cached(None)) => Err(self.interrupted()),
+            Ok(Acquired::Refused(refusal)) => Ok(State::Refused(refusal, timing)),
+            Err(failure) => Ok(State::Failed(failure, timing)),
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! [`State::Checking`]: whether a call asks, sleeps or gives up. [`decide`] has the rules.
+
+use std::time::Duration;
+
+use super::{AcquireCall, State};
+use crate::acquire::grant::{Grant, Timing};
+use crate::acquire::polls::MAX_POLL_INTERVAL;
+use crate::acquire::queue::LastReply;
+use crate::acquire::wait_queues::Queues;
+use crate::background::clock::BootInstant;
+use crate::context::outage_log::FailingAcquire;
+use crate::error::LockError;
+use crate::holder::StoredLock;
+
+/// A waiter that times out reuses its queue's last refusal as its error, up to this age.
+const MAX_REFUSAL_AGE: Duration = Duration::from_secs(1);
+
+/// Why a call sends its next request, and when.
+#[derive(Debug, Clone, Copy)]
+enum Duty {
+    /// The call is in no queue, or waits for a release of its own manager. Only a reply ends it.
+    Retry { at: BootInstant },
+    /// The call polls the server for its queue.
+    Poll { at: BootInstant },
+    /// Another call polls. This one asks only to detect an outage, if it has to.
+    Follow { outage_check: Option<BootInstant> },
+    /// The call was woken, because it may get the lock now.
+    Woken,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Ask,
+    SleepUntil(BootInstant),
+    /// Return the queue's recent conflict. Without one, make a last attempt.
+    TimeOut,
+}
+
+/// `deadline` is when the call stops waiting for a holder.
+fn decide(duty: Duty, deadline: BootInstant, now: BootInstant) -> Next {
+    match duty {
+        Duty::Woken => Next::Ask,
+
+        Duty::Retry { at } if now >= at => Next::Ask,
+        Duty::Retry { at } => Next::SleepUntil(at),
+
+        // A poll that is due comes before the deadline, because the lock may be free.
+        Duty::Poll { at } if now >= at => Next::Ask,
+        Duty::Poll { .. } if now >= deadline => Next::TimeOut,
+        Duty::Poll { at } => Next::SleepUntil(at.min(deadline)),
+
+        Duty::Follow { .. } if now >= deadline => Next::TimeOut,
+        Duty::Follow { outage_check: Some(at) } if now >= at => Next::Ask,
+        Duty::Follow { outage_check: Some(at) } => Next::SleepUntil(at.min(deadline)),
+        Duty::Follow { outage_check: None } => Next::SleepUntil(deadline),
+    }
+}
+
+/// What a call sees of its waiter and its queue.
+struct Status {
+    handed_off: Option<Box<Grant>>,
+    is_woken: bool,
+    /// `None` if the call is in no queue.
+    queue: Option<QueueStatus>,
+}
+
+struct QueueStatus {
+    /// The index of the queue's key among the call's keys.
+    key_index: usize,
+    /// True if no other call polls the server for this one.
+    polls: bool,
+    last_reply: LastReply,
+}
+
+impl AcquireCall<'_> {
+    pub(super) fn check(&mut self) -> Result<State, LockError> {
+        let now = self.now();
+        let status = self.with(|queues| self.status(queues))?;
+        if let Some(grant) = status.handed_off {
+            return Ok(State::Granted(grant));
+        }
+        if let Some(queue) = &status.queue {
+            self.share_outage(queue);
+        }
+        match decide(self.duty(&status, now), self.limits.deadline, now) {
+            Next::Ask => Ok(State::Asking),
+            Next::SleepUntil(until) => Ok(State::Sleeping { until }),
+            Next::TimeOut => match status.queue.and_then(|queue| self.recent_conflict(queue)) {
+                Some(conflict) => Err(conflict),
+                None => Ok(State::Asking),
+            },
+        }
+    }
+
+    fn status(&self, queues: &mut Queues) -> Option<Status> {
+        let (waiter, queue) = queues.get_mut(self.id)?;
+        debug_assert!(
+            waiter.claim.is_idle() || waiter.claim.is_stored(),
+            "a request is in flight only while the call is asking"
+        );
+        if self.position.is_some() {
+            debug_assert!(queue.is_some(), "only a queued call has a position");
+            debug_assert!(
+                waiter.claim.is_stored() || !self.acquirer.queues.has_positions,
+                "a position on the server is released when its call ends"
+            );
+        }
+        Some(Status {
+            handed_off: waiter.claim.take_hand_off(),
+            is_woken: waiter.is_woken,
+            queue: queue.map(|queue| QueueStatus {
+                key_index: waiter.queue_key().unwrap_or_default(),
+                polls: waiter.polls_for(queue),
+                last_reply: queue.last_reply.clone(),
+            }),
+        })
+    }
+
+    /// The calls of a queue have one outage, which the call that polls reports.
+    fn share_outage(&mut self, queue: &QueueStatus) {
+        match queue.last_reply {
+            LastReply::Failing { since } => self.limits.join_outage(since),
+            LastReply::None | LastReply::Granted { .. } | LastReply::Refused(..) => self.limits.end_outage(),
+        }
+        if !queue.polls {
+            self.outage = FailingAcquire::default();
+        }
+    }
+
+    fn duty(&self, status: &Status, now: BootInstant) -> Duty {
+        if status.is_woken {
+            return Duty::Woken;
+        }
+        let Some(queue) = &status.queue else {
+            return Duty::Retry { at: self.next_request };
+        };
+        if !queue.polls {
+            let outage_check = self.next_outage_check(&queue.last_reply, now);
+            return Duty::Follow { outage_check };
+        }
+        let at = match queue.last_reply {
+            LastReply::Granted { quiet_until, .. } => self.next_request.max(quiet_until),
+            LastReply::None | LastReply::Refused(..) | LastReply::Failing { .. } => self.next_request,
+        };
+        if self.limits.waits_for_own_release() {
+            Duty::Retry { at }
+        } else {
+            Duty::Poll { at }
+        }
+    }
+
+    /// Returns when a waiter that does not poll sends a request of its own, to detect an outage.
+    fn next_outage_check(&self, last_reply: &LastReply, now: BootInstant) -> Option<BootInstant> {
+        if self.options.is_in_process {
+            return None;
+        }
+        if let Some(deadline) = self.limits.passive_deadline(now) {
+            return Some(deadline.max(self.next_request));
+        }
+        // This call cannot rely on the first waiter to detect an outage: that waiter may have a
+        // longer timeout, or be cancelled. So send a request if the next reply is overdue.
+        let heard = match last_reply {
+            LastReply::Refused(_, timing) => timing.replied,
+            LastReply::Granted { quiet_until, .. } => *quiet_until,
+            LastReply::None | LastReply::Failing { .. } => self.limits.started,
+        };
+        let (_, longest_backoff) = self.options.backoff;
+        let poll_interval = if self.acquirer.queues.has_positions {
+            MAX_POLL_INTERVAL
+        } else {
+            longest_backoff
+        };
+        Some(heard.max(self.next_request).plus(poll_interval + self.reply_grace()))
+    }
+
+    /// Returns a conflict if another call held the lock recently, while this call was waiting.
+    fn recent_conflict(&self, queue: QueueStatus) -> Option<LockError> {
+        let (holder, timing) = match queue.last_reply {
+            LastReply::Refused(holder, timing) => (holder, timing),
+            LastReply::Granted {
+                holder, at, deadline, ..
+            } => {
+                let holder = StoredLock {
+                    value: holder.text(),
+                    ..StoredLock::unknown(Some(deadline.since(at)))
+                };
+                (holder, Timing { sent: at, replied: at })
+            }
+            LastReply::None | LastReply::Failing { .. } => return None,
+        };
+        let age = self.now().since(timing.replied);
+        if timing.sent < self.limits.started || age > MAX_REFUSAL_AGE {
+            return None;
+        }
+        Some(self.conflict(Some(StoredLock {
+            remaining: holder.remaining.map(|left| left.saturating_sub(age)),
+            key_index: queue.key_index,
+            ..holder
+        })))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Next::{Ask, TimeOut};
+
+    use super::*;
+
+    const fn at(time: u64) -> BootInstant {
+        BootInstant::from_nanos(time)
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn decisions() {
+        let retry = |time| Duty::Retry { at: at(time) };
+        let poll = |time| Duty::Poll { at: at(time) };
+        let follow = |time: Option<u64>| Duty::Follow { outage_check: time.map(at) };
+        let sleep = |time| Next::SleepUntil(at(time));
+
+        let deadline = at(20);
+        let times = [0, 10, 20, 30];
+        let table = [
+            // At the time      0          10         20         30
+            (Duty::Woken,      [Ask,       Ask,       Ask,       Ask]),
+            (retry(10),        [sleep(10), Ask,       Ask,       Ask]),
+            (retry(30),        [sleep(30), sleep(30), sleep(30), Ask]),
+            (poll(10),         [sleep(10), Ask,       Ask,       Ask]),
+            (poll(30),         [sleep(20), sleep(20), TimeOut,   Ask]),
+            (follow(Some(10)), [sleep(10), Ask,       TimeOut,   TimeOut]),
+            (follow(Some(30)), [sleep(20), sleep(20), TimeOut,   TimeOut]),
+            (follow(None),     [sleep(20), sleep(20), TimeOut,   TimeOut]),
+        ];
+        for (duty, row) in table {
+            for (now, expected) in times.into_iter().zip(row) {
+                assert_eq!(decide(duty, deadline, at(now)), expected, "{duty:?} at {now}");
+            }
+        }
+    }
+}

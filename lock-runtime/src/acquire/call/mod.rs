@@ -1,0 +1,248 @@
+//! [`AcquireCall`]: one call that wants a lease, and the [`State`]s that it passes through.
+//!
+//! ```text
+//!           begin
+//!             ▼
+//!        ┌──────────┐  hand-off
+//! ┌─────►│          ├───────────────────────────────────────────────────────┐
+//! │      │ Checking │  not due           ┌──────────┐                       │
+//! │      │          ├───────────────────►│          │ notification with     │
+//! │      │          │◄───────────────────┤ Sleeping │ a usable grant        │
+//! │      └────┬─────┘  timer, or change  │          ├───────────────────┐   │
+//! │           │ due, woken,              └────┬─────┘                   │   │
+//! │           ▼ or last attempt               │ any other               ▼   ▼
+//! │      ┌──────────┐                         │ notification         ┌─────────┐
+//! │      │          │◄────────────────────────┘                      │         │
+//! │      │  Asking  │  grant, or hand-off                            │ Granted │
+//! │      │          ├───────────────────────────────────────────────►│         │
+//! │      │          │  cached result       ┌──────┐  usable          │         │
+//! │      │          ├─────────────────────►│ Done │◄─────────────────┤         │
+//! │      └─┬──────┬─┘                      └──────┘                  └────┬────┘
+//! │        ▼      ▼                                                       ▼ not usable
+//! │ ┌─────────┐ ┌────────┐                                             ┌──────┐
+//! │ │ Refused │ │ Failed │                                             │ Late │
+//! │ └────┬────┘ └───┬────┘                                             └──┬───┘
+//! └──────┴──────────┴─────────────────────────────────────────────────────┘
+//! ```
+//!
+//! An uncontended call goes from `Checking` through `Asking` and `Granted` to `Done`. A call can
+//! also end with an error:
+//!
+//! | in | if |
+//! | --- | --- |
+//! | `Checking` | its deadline has passed, and its queue has recently seen a holder |
+//! | `Sleeping` | it is part of a deadlock |
+//! | `Refused` | it does not wait, or its deadline has passed |
+//! | `Failed`, `Late` | the failure is permanent, or [`TimeLimits`] allows no retry |
+//! | any state | the manager shuts down, or its background thread has stopped |
+//!
+//! A [`Position`] on the server is no state, because it lasts through several. In `Asking`, a call
+//! asks for one if it polls for a contended queue, and otherwise has none. It loses the position
+//! when it is `Failed` or `Late`, or `Refused` and not first in its queue. Only a call with a
+//! position gets notifications. On a server without wait queues, a position is only a subscription.
+//!
+//! Each state has a *step*, which returns the next state. A step takes the queues' mutex at most
+//! once, so it sees one consistent picture. Only `Asking` takes it twice: before its request, and
+//! after the reply.
+
+mod asking;
+mod checking;
+mod errors;
+mod failed;
+mod granted;
+mod refused;
+mod sleeping;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::acquirer::Acquirer;
+use super::contended_keys::ContendedKeys;
+use super::deadlock::Cycle;
+use super::grant::{Grant, Timing};
+use super::own_releases::OwnReleases;
+use super::polls::Polls;
+use super::position::Position;
+use super::queue::CallId;
+use super::time_limits::TimeLimits;
+use super::wait_queues::Queues;
+use super::waiter::Waiter;
+use super::waiter_claim::WaiterClaim;
+use crate::backend::{BackendError, BoxFuture, Claim, REPLY_GRACE, Refusal};
+use crate::background::clock::BootInstant;
+use crate::context::outage_log::FailingAcquire;
+use crate::error::LockError;
+use crate::key::Keys;
+use crate::lease::handle::LeaseHandle;
+use crate::lease::release;
+use crate::options::ResolvedOptions;
+use crate::telemetry::Telemetry;
+
+/// One call that wants a lease. Dropping it removes it from its queue, and releases its claim.
+///
+/// What other calls, releases and the shutdown need to see of it is in its [`Waiter`].
+pub(super) struct AcquireCall<'a> {
+    acquirer: &'a Arc<Acquirer>,
+    keys: &'a Keys,
+    options: &'a ResolvedOptions,
+    telemetry: Telemetry,
+    /// Identifies the call's [`Waiter`].
+    id: CallId,
+    /// Notified when the waiter has changed.
+    changed: Arc<Notify>,
+    /// Cancelled when the waiter is removed, which stops the request in flight.
+    cancelled: CancellationToken,
+    limits: TimeLimits,
+    /// The earliest time of the call's next request, unless it is woken.
+    next_request: BootInstant,
+    polls: Polls,
+    /// `Some` if the call's last request asked for a position in the server's wait queue.
+    position: Option<Box<Position>>,
+    contended: ContendedKeys,
+    own_releases: OwnReleases,
+    /// Counts the call in the outage log while its requests fail.
+    outage: FailingAcquire,
+    /// Warns of a long wait, and detects a deadlock. It runs only while the call is `Sleeping`.
+    long_wait: Option<BoxFuture<'a, Cycle>>,
+}
+
+enum State {
+    /// The call looks at its waiter and its queue, and decides whether to ask or to sleep.
+    Checking,
+    /// The call waits for a time, for a change of its waiter or its queue, or for a notification.
+    Sleeping { until: BootInstant },
+    /// The call sends one request, and waits for the reply.
+    Asking,
+    /// The call's claim holds the lock, but has no lease yet.
+    Granted(Box<Grant>),
+    /// A grant had too little time left. The call has released it, and arrives again.
+    Late(Timing),
+    /// The lock is held. The call queues behind its holder, or gives up.
+    Refused(Refusal, Timing),
+    /// The request has failed. The call backs off, or gives up.
+    Failed(BackendError, Timing),
+    /// The call has a lease, or a cached result.
+    Done(Acquisition),
+}
+
+/// What a successful call gets.
+pub(crate) enum Acquisition {
+    Lease(LeaseHandle),
+    /// The cached result of a call with `once`, which takes no lock.
+    #[cfg_attr(not(feature = "once"), expect(dead_code, reason = "no call asks for a result"))]
+    Cached(Arc<str>),
+}
+
+impl<'a> AcquireCall<'a> {
+    pub(super) fn begin(
+        acquirer: &'a Arc<Acquirer>,
+        keys: &'a Keys,
+        options: &'a ResolvedOptions,
+    ) -> Result<Self, LockError> {
+        let started = acquirer.clock().now();
+        let mut call = Self {
+            acquirer,
+            keys,
+            options,
+            telemetry: Telemetry::capture(acquirer.context().redact_keys),
+            id: 0,
+            changed: Arc::default(),
+            cancelled: CancellationToken::new(),
+            limits: TimeLimits::new(options.wait, started),
+            next_request: started,
+            polls: Polls::new(),
+            position: None,
+            contended: ContendedKeys::default(),
+            own_releases: OwnReleases::default(),
+            outage: FailingAcquire::default(),
+            long_wait: None,
+        };
+        call.arrive(started)?;
+        Ok(call)
+    }
+
+    /// Takes steps until the call ends.
+    pub(super) async fn run(&mut self) -> Result<Acquisition, LockError> {
+        let mut state = State::Checking;
+        loop {
+            state = match state {
+                State::Checking => self.check()?,
+                State::Sleeping { until } => self.sleep(until).await?,
+                State::Asking => self.ask().await?,
+                State::Granted(grant) => self.start_lease(*grant)?,
+                State::Late(timing) => self.start_over(timing)?,
+                State::Refused(refusal, timing) => self.wait_or_give_up(&refusal, timing)?,
+                State::Failed(failure, timing) => self.retry_or_give_up(failure, timing)?,
+                State::Done(acquisition) => return Ok(acquisition),
+            };
+        }
+    }
+
+    /// Registers the call as the newest waiter, with a new claim.
+    fn arrive(&mut self, now: BootInstant) -> Result<(), LockError> {
+        debug_assert!(self.position.is_none(), "a new claim has no position");
+        let context = self.acquirer.context();
+        let waiter = Box::new(Waiter {
+            claim: WaiterClaim::new(self.new_claim()),
+            options: *self.options,
+            arrived: now,
+            entry: None,
+            has_skipped_queue: false,
+            is_woken: false,
+            changed: Arc::clone(&self.changed),
+            _cancels_request: self.cancelled.clone().drop_guard(),
+            _delays_shutdown: context.tasks.token(),
+        });
+        self.own_releases = OwnReleases::of(&self.acquirer.active_leases, self.keys);
+        self.id = self.acquirer.queues.with(|queues| queues.insert(waiter));
+        // Check this after the insert, so that a shutdown that begins now cannot miss the call.
+        if context.is_closed_to(self.options.caller) {
+            return Err(self.shut_down());
+        }
+        Ok(())
+    }
+
+    /// Removes the call's waiter, if it still has one, and releases its claim.
+    fn leave(&self) {
+        let clock = self.acquirer.clock();
+        if let Some(waiter) = self.acquirer.queues.with(|queues| queues.give_up(self.id, clock)) {
+            self.acquirer.give_up(&waiter);
+        }
+    }
+
+    fn new_claim(&self) -> Claim {
+        self.acquirer.context().new_claim(self.keys.clone(), self.options)
+    }
+
+    /// Releases a stored claim that the call has replaced.
+    fn release(&self, replaced: Claim) {
+        release::give_up(&self.acquirer.active_leases, replaced, self.options.lease.ttl);
+    }
+
+    /// Like `WaitQueues::with`. `change` returns `None` if a shutdown has removed the call.
+    fn with<T>(&self, change: impl FnOnce(&mut Queues) -> Option<T>) -> Result<T, LockError> {
+        self.acquirer.queues.with(change).ok_or_else(|| self.shut_down())
+    }
+
+    fn now(&self) -> BootInstant {
+        self.acquirer.clock().now()
+    }
+
+    fn latency(&self) -> Duration {
+        self.acquirer.background().latency.get()
+    }
+
+    /// Returns how long a healthy server may take to reply, allowing for several round trips.
+    fn reply_grace(&self) -> Duration {
+        REPLY_GRACE.max(self.latency() * 4)
+    }
+}
+
+impl Drop for AcquireCall<'_> {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}

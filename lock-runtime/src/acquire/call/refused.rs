@@ -1,0 +1,243 @@
+//! [`State::Refused`]: a call joins the queue of the held key, or returns a conflict if its wait is
+//! over. [`decide`] says whether it keeps its position.
+
+use std::time::Duration;
+
+use super::{AcquireCall, State};
+use crate::acquire::grant::Timing;
+use crate::acquire::polls::OnServer;
+use crate::acquire::queue::{LastReply, QueueName};
+use crate::acquire::time_limits::AfterFailure;
+use crate::acquire::wait_queues::Queues;
+use crate::backend::{BackendError, Claim, Refusal, WaitsFor};
+use crate::error::LockError;
+use crate::holder::StoredLock;
+use crate::key::Key;
+
+/// All that decides how a refused call goes on.
+#[derive(Debug, Clone, Copy)]
+struct Situation {
+    /// The keys on which the request has asked for a position, if it has.
+    asked_for: Option<WaitsFor>,
+    /// The keys on which the call wants one now.
+    waits_for: WaitsFor,
+    /// True if the call is first in its local queue.
+    is_first: bool,
+    /// True if the call was not in that queue before the refusal.
+    has_moved: bool,
+    /// True if the server has wait queues.
+    has_positions: bool,
+}
+
+/// What a call keeps of its request. Unless that is a position, it takes a new claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Keeps {
+    Nothing,
+    /// The server has no wait queues, but may announce a release.
+    Subscription,
+    Position,
+}
+
+/// When a call asks again, if it is the one that polls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Asks {
+    /// It does not wait in the right queues yet.
+    AtOnce,
+    AfterDelay,
+}
+
+fn decide(call: Situation) -> (Keeps, Asks) {
+    let keeps = if call.asked_for.is_none() || !call.is_first {
+        Keeps::Nothing
+    } else if call.has_positions {
+        Keeps::Position
+    } else {
+        Keeps::Subscription
+    };
+    let asks = match keeps {
+        Keeps::Nothing => Asks::AtOnce,
+        Keeps::Subscription | Keeps::Position if call.has_moved => Asks::AtOnce,
+        Keeps::Position if call.asked_for != Some(call.waits_for) => Asks::AtOnce,
+        Keeps::Subscription | Keeps::Position => Asks::AfterDelay,
+    };
+    (keeps, asks)
+}
+
+/// What a refused call has left to do once the mutex is unlocked.
+struct Queued {
+    /// The holder behind which the call waits.
+    holder: StoredLock,
+    keeps: Keeps,
+    asks: Asks,
+    /// The call's previous claim, if that must be released.
+    replaced: Option<Claim>,
+    /// True if the call keeps its position, and may sleep for as long as its request has announced.
+    may_sleep: bool,
+}
+
+impl AcquireCall<'_> {
+    pub(super) fn wait_or_give_up(&mut self, refusal: &Refusal, timing: Timing) -> Result<State, LockError> {
+        self.limits.record_refusal();
+        self.contended.record(refusal, timing.latency(), timing.replied);
+        if let Some(position) = &mut self.position {
+            position.record_refusal(refusal, &mut self.polls);
+        }
+        // A random token can take a system call, which must not run under the mutex.
+        let new_claim = self.new_claim();
+        let queued = self.with(|queues| self.queue_behind_holder(queues, refusal, timing, new_claim))?;
+        if queued.keeps == Keeps::Nothing {
+            self.position = None;
+        }
+        if let Some(claim) = queued.replaced {
+            self.release(claim);
+        }
+        let holder = queued.holder;
+        let context = self.acquirer.context();
+        context.report_refusal(
+            timing.replied,
+            self.key_of(&holder),
+            &holder,
+            self.options,
+            &self.telemetry,
+        );
+        if timing.replied >= self.limits.deadline {
+            return self.after_last_refusal(refusal, holder, timing);
+        }
+        if queued.asks == Asks::AtOnce {
+            self.next_request = timing.replied;
+            return Ok(State::Checking);
+        }
+        let on_server = match &self.position {
+            Some(position) if queued.keeps == Keeps::Position => Some(OnServer {
+                coverage: position.subscription.coverage(),
+                sleep: if queued.may_sleep {
+                    position.request.sleep
+                } else {
+                    Duration::ZERO
+                },
+            }),
+            _ => None,
+        };
+        let delay = self
+            .polls
+            .delay(self.options, &holder, refusal.turns, timing, on_server);
+        self.next_request = timing.replied.plus(delay);
+        if let Some(until) = self.contended.reserves_until() {
+            self.next_request = self.next_request.min(until);
+        }
+        Ok(State::Checking)
+    }
+
+    /// Records the refusal, and moves a call that waits to the queue of the held key. The call
+    /// continues with `new_claim`, unless it keeps its position.
+    fn queue_behind_holder(
+        &self,
+        queues: &mut Queues,
+        refusal: &Refusal,
+        timing: Timing,
+        new_claim: Claim,
+    ) -> Option<Queued> {
+        let queue_key = queues.waiters.get(&self.id)?.queue_key();
+        let waits_for = self.contended.waits_for(self.keys);
+        let holder = awaited_holder(refusal, waits_for, queue_key);
+        if self.options.wait.holder.is_some() {
+            queues.move_with_followers(self.id, &QueueName::new(self.key_of(&holder), self.options));
+        }
+        queues.record(self.id, LastReply::Refused(holder.clone(), timing), 0);
+
+        let (waiter, queue) = queues.get_mut(self.id)?;
+        let (keeps, asks) = decide(Situation {
+            asked_for: self.position.as_ref().map(|position| position.request.waits_for),
+            waits_for,
+            is_first: queue.is_some_and(|queue| queue.first() == Some(self.id)),
+            has_moved: queue_key != Some(holder.key_index),
+            has_positions: self.acquirer.queues.has_positions,
+        });
+        let replaced = match keeps {
+            Keeps::Position => None,
+            Keeps::Subscription | Keeps::Nothing => waiter.claim.replace(new_claim),
+        };
+        Some(Queued {
+            holder,
+            keeps,
+            asks,
+            replaced,
+            // Another call may have joined the queue since the request.
+            may_sleep: keeps == Keeps::Position && queues.all_are_patient(self.id),
+        })
+    }
+
+    fn key_of(&self, holder: &StoredLock) -> &Key {
+        self.keys.all().get(holder.key_index).unwrap_or(self.keys.first())
+    }
+
+    /// Returns the conflict, unless the call may have met a release of its own manager.
+    fn after_last_refusal(
+        &mut self,
+        refusal: &Refusal,
+        holder: StoredLock,
+        timing: Timing,
+    ) -> Result<State, LockError> {
+        if !self.own_releases.may_explain(refusal, &self.acquirer.active_leases) {
+            return Err(self.conflict(Some(holder)));
+        }
+        let reason = "the server has not confirmed this process's earlier release of the lock; try again shortly";
+        let is_new = self.own_releases.is_newer_than(timing.sent.minus(self.reply_grace()));
+        match self.limits.after_own_release(timing, self.reply_grace()) {
+            AfterFailure::ReturnConflict => Err(self.conflict(Some(holder))),
+            AfterFailure::ReturnFailure if is_new => Err(self.conflict(Some(holder))),
+            next => self.retry_or_return(next, BackendError::transient(reason)),
+        }
+    }
+}
+
+/// Returns the holder behind which a call waits. `queue_key` is the key of its local queue so far.
+fn awaited_holder(refusal: &Refusal, waits_for: WaitsFor, queue_key: Option<usize>) -> StoredLock {
+    let awaited = match waits_for {
+        WaitsFor::Key(index) => Some(index),
+        // A call that waits for all keys stays in the same local queue while its key is held.
+        WaitsFor::All | WaitsFor::Nothing => queue_key,
+    };
+    let on_awaited = refusal.holders.iter().find(|holder| Some(holder.key_index) == awaited);
+    match on_awaited.or(refusal.holders.first()) {
+        Some(holder) => holder.clone(),
+        None => StoredLock::unknown(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Asks::{AfterDelay, AtOnce};
+    use Keeps::{Nothing, Position, Subscription};
+
+    use super::*;
+
+    #[test]
+    #[rustfmt::skip]
+    fn decisions() {
+        let polled = Situation {
+            asked_for: Some(WaitsFor::All), waits_for: WaitsFor::All, is_first: true, has_moved: false,
+            has_positions: true,
+        };
+        let first_refusal = Situation { asked_for: None, ..polled };
+        let overtaken = Situation { is_first: false, ..polled };
+        let moved = Situation { has_moved: true, ..polled };
+        let moved_behind = Situation { is_first: false, ..moved };
+        let other_keys = Situation { waits_for: WaitsFor::Key(1), ..polled };
+
+        let table = [
+            //              with wait queues        without
+            (polled,        (Position, AfterDelay), (Subscription, AfterDelay)),
+            (first_refusal, (Nothing, AtOnce),      (Nothing, AtOnce)),
+            (overtaken,     (Nothing, AtOnce),      (Nothing, AtOnce)),
+            (moved,         (Position, AtOnce),     (Subscription, AtOnce)),
+            (moved_behind,  (Nothing, AtOnce),      (Nothing, AtOnce)),
+            (other_keys,    (Position, AtOnce),     (Subscription, AfterDelay)),
+        ];
+        for (call, with_queues, without) in table {
+            assert_eq!(decide(call), with_queues, "{call:?}");
+            let call = Situation { has_positions: false, ..call };
+            assert_eq!(decide(call), without, "{call:?}");
+        }
+    }
+}
