@@ -61,14 +61,16 @@ impl CircuitBreaker {
 
     /// Returns an error if the breaker is open.
     pub(super) fn admit(self: &Arc<Self>, key: &Key) -> Result<(), LockError> {
-        let (mut state, now) = (self.outage.lock(), self.leases.background.clock.now());
-        let Some(outage) = state
-            .as_mut()
-            .filter(|outage| now.since(outage.last_call) < IDLE_TIMEOUT)
-        else {
+        let mut state = self.outage.lock();
+        let now = self.leases.background.clock.now();
+        let Some(outage) = state.as_mut() else {
             return Ok(());
         };
-        let (lasted, probes) = (now.since(outage.since), outage.probes_due(now));
+        if now.since(outage.last_call) >= IDLE_TIMEOUT {
+            return Ok(());
+        }
+        let lasted = now.since(outage.since);
+        let probes = outage.probes_due(now);
         outage.last_call = now;
         let reason = format!(
             "not attempted, because requests have been failing for {} s; last error: {}",
@@ -87,23 +89,29 @@ impl CircuitBreaker {
     pub(super) fn record_reply(self: &Arc<Self>, reply: &BackendResult<Acquired>, timing: Timing) {
         let mut state = self.outage.lock();
         let failure = match reply {
-            Ok(_) => return *state = None,
+            Ok(_) => {
+                *state = None;
+                return;
+            }
             Err(failure) if is_outage(failure) => failure,
             Err(_) => return,
         };
         let ongoing = state
             .take()
             .filter(|outage| timing.sent.since(outage.last_call) < IDLE_TIMEOUT);
-        let (since, last_probe) = ongoing.map_or((timing.sent, None), |outage| (outage.since, outage.last_probe));
+        let since = ongoing.as_ref().map_or(timing.sent, |outage| outage.since);
+        let last_probe = ongoing.and_then(|outage| outage.last_probe);
         let outage = state.insert(Outage {
             since: since.min(timing.sent),
             last_call: timing.replied,
             last_probe,
             reason: failure.reason.clone(),
         });
-        let probes = outage
-            .last_probe
-            .map_or_else(|| outage.probes_due(timing.replied), |_| 0);
+        let probes = if last_probe.is_none() {
+            outage.probes_due(timing.replied)
+        } else {
+            0
+        };
         drop(state);
         self.probe(probes);
     }
@@ -111,10 +119,14 @@ impl CircuitBreaker {
     /// Acquires and releases `count` locks. A read is not enough, because a server may serve reads
     /// but refuse writes.
     fn probe(self: &Arc<Self>, count: usize) {
-        for _ in (0..count).filter(|_| !self.leases.context.is_closed_to(Caller::Outside)) {
+        for _ in 0..count {
+            if self.leases.context.is_closed_to(Caller::Outside) {
+                return;
+            }
             let breaker = Arc::clone(self);
             drop(self.leases.start(Begin::InOrder, async move {
-                let (context, request) = (&breaker.leases.context, AcquireRequest::new(PROBE_TTL));
+                let context = &breaker.leases.context;
+                let request = AcquireRequest::new(PROBE_TTL);
                 let claim = context.probe_claim();
                 // If a shutdown drops the acquire, the backend releases whatever it locked.
                 let reply = tokio::select! {

@@ -23,10 +23,16 @@ pub(super) struct ContendedKeys {
     pub(super) keys: Vec<usize>,
     /// The call's arrival time by the clock of the first server that refused it.
     pub(super) arrival: Option<u64>,
-    /// The owner tokens in the last refusal, and since when each has refused the call.
-    holders: Vec<(String, BootInstant)>,
+    /// The holders in the last refusal.
+    holders: Vec<Holder>,
     period: Duration,
     phase: Phase,
+}
+
+struct Holder {
+    token: String,
+    /// Since when it has refused the call.
+    since: BootInstant,
 }
 
 #[derive(Default, Clone, Copy)]
@@ -47,8 +53,11 @@ impl ContendedKeys {
         self.keys.dedup();
         let with_time = |holder: &StoredLock| {
             let token = token_of(&holder.value);
-            let known = self.holders.iter().find(|(known, _)| known == token);
-            known.cloned().unwrap_or_else(|| (token.to_owned(), now))
+            let known = self.holders.iter().find(|known| known.token == token);
+            Holder {
+                token: token.to_owned(),
+                since: known.map_or(now, |known| known.since),
+            }
         };
         self.holders = refusal.holders.iter().map(with_time).collect();
         match self.phase {
@@ -60,10 +69,11 @@ impl ContendedKeys {
                 let long_held = self
                     .holders
                     .iter()
-                    .position(|(_, since)| now.since(*since) > self.period);
-                self.phase = long_held.map_or(Phase::Reserving { until }, |index| {
-                    Phase::Behind(refusal.holders[index].key_index)
-                });
+                    .position(|holder| now.since(holder.since) > self.period);
+                self.phase = match long_held {
+                    Some(index) => Phase::Behind(refusal.holders[index].key_index),
+                    None => Phase::Reserving { until },
+                };
             }
             Phase::Reserving { until } if now < until => {}
             Phase::Reserving { .. } | Phase::NotRefused => {

@@ -18,7 +18,7 @@ use futures_util::future::{join_all, select_all};
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
-use crate::backend::{NewRecord, REPLY_TIMEOUT, RecordBackend, RecordKind};
+use crate::backend::{NewRecord, REPLY_TIMEOUT, Record, RecordBackend, RecordKind};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::ManagerContext;
 use crate::hold::nesting;
@@ -72,9 +72,11 @@ impl DeadlockDetector {
     /// Returns if the call that polls this must fail, to end a deadlock. Poll it only while that
     /// call waits for `wanted`.
     pub(super) async fn detect(self: &Arc<Self>, leases: &ActiveLeases, wanted: &Keys) -> Cycle {
-        while let Some(records) = records_of(&leases.context)
-            && let Some(held) = Some(exclusive_leases()).filter(|held| !held.is_empty())
-        {
+        while let Some(records) = records_of(&leases.context) {
+            let held = exclusive_leases();
+            if held.is_empty() {
+                break;
+            }
             let wait = Arc::new(Wait::new(held, wanted.clone()));
             let mut rivals = wait.rivals.subscribe();
             if self.add(Arc::clone(&wait)) {
@@ -110,19 +112,27 @@ impl DeadlockDetector {
         records: Arc<dyn RecordBackend>,
         background: Arc<BackgroundRuntime>,
     ) {
-        while let Some(waits) = self.waits().filter(|_| !background.is_stopped()) {
+        while let Some(waits) = self.waits()
+            && !background.is_stopped()
+        {
             write_changes(&waits).await;
             background.sleep(PAUSE).await;
 
             let names: BTreeSet<_> = waits.iter().flat_map(|wait| wait.wanted.all()).map(Key::name).collect();
-            // A server does not announce these records, so it is polled.
-            let subscribe = |name: &&str| context.capabilities.is_in_process.then(|| records.changes(name))?;
-            let subscriptions: Option<Vec<_>> = names.iter().map(subscribe).collect();
+            let subscriptions: Option<Vec<_>> = if context.capabilities.is_in_process {
+                names.iter().map(|name| records.changes(name)).collect()
+            } else {
+                // A server does not announce these records, so it is polled.
+                None
+            };
             let reads = names
                 .iter()
                 .map(|name| records.read_one(name, RecordKind::Waits, REPLY_TIMEOUT));
-            let texts = join_all(reads).await.into_iter().map(|reply| Some(reply.ok()?.1?.text));
-            let texts: Vec<_> = texts.map(Option::unwrap_or_default).collect();
+            let text_of = |reply| match reply {
+                Ok((_, Some(Record { text, .. }))) => text,
+                Ok((_, None)) | Err(_) => String::new(),
+            };
+            let texts: Vec<_> = join_all(reads).await.into_iter().map(text_of).collect();
             let mut holders = names
                 .into_iter()
                 .zip(texts.iter().map(|text| HolderWaits::parse(text)))
@@ -158,19 +168,23 @@ impl DeadlockDetector {
     fn waits(&self) -> Option<Vec<Arc<Wait>>> {
         let mut waits = self.waits.lock();
         waits.retain(|wait| !wait.rivals.is_closed());
-        (!waits.is_empty()).then(|| waits.clone())
+        if waits.is_empty() { None } else { Some(waits.clone()) }
     }
 }
 
 /// Writes the record of each held lock in whose body a wait has changed.
 async fn write_changes(waits: &[Arc<Wait>]) {
-    let (mut bodies, mut changed) = (BTreeMap::new(), BTreeSet::new());
+    let mut bodies = BTreeMap::new();
+    let mut changed = BTreeSet::new();
     for wait in waits {
         let has_changed = !wait.is_written.swap(true, Ordering::AcqRel);
         for (lease, key) in wait.held_keys() {
             let hold = (key.name(), lease.fence());
-            bodies.entry(hold).or_insert((lease, Vec::new())).1.push(wait);
-            changed.extend(has_changed.then_some(hold));
+            let (_, waits_in_body) = bodies.entry(hold).or_insert((lease, Vec::new()));
+            waits_in_body.push(wait);
+            if has_changed {
+                changed.insert(hold);
+            }
         }
     }
     let mut writes = Vec::new();
@@ -238,10 +252,12 @@ impl Wait {
                 continue;
             };
             let mut add = |id: &str, held: &Key, has_answered| {
-                let (id, held, wanted) = (id.to_owned(), held.clone(), wanted.clone());
                 rivals.push(Rival {
-                    id,
-                    cycle: Cycle { held, wanted },
+                    id: id.to_owned(),
+                    cycle: Cycle {
+                        held: held.clone(),
+                        wanted: wanted.clone(),
+                    },
                     has_answered,
                 });
             };
@@ -292,8 +308,11 @@ impl<'a> HolderWaits<'a> {
 
 /// Returns `None` for Redlock and for stores, which may not support records.
 fn records_of(context: &ManagerContext) -> Option<Arc<dyn RecordBackend>> {
-    let capabilities = &context.capabilities;
-    capabilities.records.clone().filter(|_| capabilities.has_wait_queues)
+    if context.capabilities.has_wait_queues {
+        context.capabilities.records.clone()
+    } else {
+        None
+    }
 }
 
 /// A collision is harmless: a wait is answered only by one that has read its lock's own record.

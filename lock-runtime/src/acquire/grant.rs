@@ -41,16 +41,21 @@ impl Grant {
     /// Creates a grant for the `ttl` that the server has set. The ttl counts from the request, not
     /// from the reply (Redis documentation; node-redlock#296).
     pub(super) fn new(claim: Claim, fences: Fences, ttl: Duration, timing: Timing, options: &LeaseOptions) -> Self {
-        let (deadline, mut next_renewal) = (deadline(timing.sent, ttl), next_renewal(timing.sent, options));
+        let deadline = deadline(timing.sent, ttl);
+        let mut next_renewal = next_renewal(timing.sent, options);
         // Until this renewal, a short stall would cost the lease.
         if ttl < options.ttl {
             next_renewal = next_renewal.min(timing.replied);
         }
-        let budget = HandOffBudget {
-            left: fences.count - 1,
-            first: fences.first,
-            requested_at: timing.sent,
-            until: timing.replied.plus(HAND_OFF_PERIOD),
+        let hand_offs = if fences.count > 1 {
+            Some(Box::new(HandOffBudget {
+                left: fences.count - 1,
+                first: fences.first,
+                requested_at: timing.sent,
+                until: timing.replied.plus(HAND_OFF_PERIOD),
+            }))
+        } else {
+            None
         };
         let lease = NewLease {
             claim,
@@ -59,7 +64,7 @@ impl Grant {
             next_renewal,
             granted_at: timing.replied,
             place: BootInstant::NEVER,
-            hand_offs: (budget.left > 0).then(|| Box::new(budget)),
+            hand_offs,
         };
         Self {
             lease,
@@ -69,8 +74,10 @@ impl Grant {
     }
 
     pub(super) fn timing(&self) -> Timing {
-        let (sent, replied) = (self.sent, self.lease.granted_at);
-        Timing { sent, replied }
+        Timing {
+            sent: self.sent,
+            replied: self.lease.granted_at,
+        }
     }
 
     /// Returns false if too little time is left to renew the lease, or if the call was polled so

@@ -11,13 +11,28 @@ use crate::background::runtime::Deadline;
 use crate::lease::active_leases::ActiveLeases;
 use crate::sync::Mutex;
 
-/// The last large result of a key, and when its request was sent. A request locks this mutex while
-/// it fetches the result, so that only one fetch runs at a time.
-type Fetch = tokio::sync::Mutex<Option<(BootInstant, Arc<str>)>>;
-
-/// Maps each key with requests in flight to its [`Fetch`] and the number of those requests.
 #[derive(Default)]
-pub(super) struct LargeResults(pub(super) Mutex<BTreeMap<String, (Arc<Fetch>, usize)>>);
+pub(super) struct LargeResults {
+    /// The keys with requests in flight.
+    pub(super) by_name: Mutex<BTreeMap<String, InFlight>>,
+}
+
+/// The requests in flight for one key.
+#[derive(Default)]
+pub(super) struct InFlight {
+    fetch: Arc<Fetch>,
+    requests: usize,
+}
+
+/// The last large result of a key. A request locks this mutex while it fetches the result, so that
+/// only one fetch runs at a time.
+type Fetch = tokio::sync::Mutex<Option<Fetched>>;
+
+struct Fetched {
+    /// When the request for the result was sent.
+    sent: BootInstant,
+    record: Arc<str>,
+}
 
 /// One request's counted reference to the [`Fetch`] of its key.
 struct Share<'a> {
@@ -28,19 +43,22 @@ struct Share<'a> {
 
 impl LargeResults {
     fn share<'a>(&'a self, name: &'a str) -> Share<'a> {
-        let mut by_name = self.0.lock();
-        let (fetch, requests) = by_name.entry(name.to_owned()).or_default();
-        *requests += 1;
-        let (results, fetch) = (self, Arc::clone(fetch));
-        Share { results, name, fetch }
+        let mut by_name = self.by_name.lock();
+        let in_flight = by_name.entry(name.to_owned()).or_default();
+        in_flight.requests += 1;
+        Share {
+            results: self,
+            name,
+            fetch: Arc::clone(&in_flight.fetch),
+        }
     }
 }
 
 impl Drop for Share<'_> {
     fn drop(&mut self) {
-        let mut by_name = self.results.0.lock();
+        let mut by_name = self.results.by_name.lock();
         match by_name.get_mut(self.name) {
-            Some((_, requests @ 2..)) => *requests -= 1,
+            Some(in_flight) if in_flight.requests > 1 => in_flight.requests -= 1,
             _ => drop(by_name.remove(self.name)),
         }
     }
@@ -56,7 +74,8 @@ impl LargeResults {
         request: &AcquireRequest,
         timeout: Duration,
     ) -> BackendResult<Acquired> {
-        let (backend, clock) = (&leases.context.backend, leases.background.clock);
+        let backend = &leases.context.backend;
+        let clock = leases.background.clock;
         let Share { fetch, .. } = &self.share(claim.name());
         let deadline = Deadline::after(&leases.background, timeout);
         let began = clock.now().minus(request.waited);
@@ -69,8 +88,10 @@ impl LargeResults {
         };
         // Reuse a result only if it was requested after this call began. `forget` may have deleted
         // an older one.
-        if let Some((_, record)) = last.as_ref().filter(|(sent, _)| *sent >= began) {
-            return Ok(Acquired::Cached(Some(Arc::clone(record))));
+        if let Some(fetched) = &*last
+            && fetched.sent >= began
+        {
+            return Ok(Acquired::Cached(Some(Arc::clone(&fetched.record))));
         }
         let any_size = AcquireRequest {
             max_result_len: Some(usize::MAX),
@@ -79,7 +100,10 @@ impl LargeResults {
         let sent = clock.now();
         let reply = backend.acquire(claim, &any_size, deadline.left()).await?;
         if let Acquired::Cached(Some(record)) = &reply {
-            *last = Some((sent, Arc::clone(record)));
+            *last = Some(Fetched {
+                sent,
+                record: Arc::clone(record),
+            });
         }
         Ok(reply)
     }

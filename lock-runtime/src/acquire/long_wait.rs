@@ -35,7 +35,8 @@ impl Acquirer {
             return None;
         }
         let until_waited = move |time| self.background().sleep(started.plus(time).since(self.clock().now()));
-        let (context, function) = (self.context(), options.site.function);
+        let context = self.context();
+        let function = options.site.function;
         let admits = move |warning| context.warnings.admit_for(warning, function, self.clock().now());
         let warn = async move {
             until_waited(until_long).await;

@@ -27,6 +27,12 @@ const MAX_PARTIAL_HOLD: Duration = Duration::from_millis(500);
 
 type StepReply = (Claim, BackendResult<Acquired>);
 
+struct StepGrant {
+    step: Claim,
+    fence: Fence,
+    free_permits: u32,
+}
+
 /// The lock groups (steps) that the server may have granted. Dropping this releases them.
 struct Taken<'a> {
     leases: &'a Arc<ActiveLeases>,
@@ -37,7 +43,8 @@ struct Taken<'a> {
 impl Taken<'_> {
     /// Releases the steps. Returns false if a release may still reach the server later.
     async fn release(&mut self, deadline: &Deadline) -> bool {
-        let (backend, background) = (&self.leases.context.backend, &self.leases.background);
+        let backend = &self.leases.context.backend;
+        let background = &self.leases.background;
         let parts: Vec<_> = self.steps.iter().flat_map(|step| step.parts().into_owned()).collect();
         let release = |part| backend.release(part, Release::new(AfterRelease::Nothing), self.ttl);
         let in_time = deadline.within(background.latency.at_least(SLOW_RELEASE));
@@ -70,8 +77,10 @@ pub(super) async fn acquire(
     contended: &[usize],
     timeout: Duration,
 ) -> BackendResult<Acquired> {
-    let (context, ttl) = (&leases.context, request.ttl);
-    let (backend, deadline) = (&context.backend, Deadline::after(&leases.background, timeout));
+    let context = &leases.context;
+    let ttl = request.ttl;
+    let backend = &context.backend;
+    let deadline = Deadline::after(&leases.background, timeout);
     let steps = backend.steps(claim);
     if steps.len() < 2 {
         return backend.acquire(claim, request, timeout).await;
@@ -97,29 +106,26 @@ pub(super) async fn acquire(
     };
     // The steps are requested in rounds. A round starts only if the previous one was granted.
     let mut round_ends = vec![steps.len()];
-    let position = request.queue.filter(|_| context.capabilities.has_wait_queues);
-    match position {
+    let has_position = request.queue.is_some() && context.capabilities.has_wait_queues;
+    if has_position {
         // First check that the contended keys are free, without locking them. Locking a key and
         // releasing it again would lose the call's position in that key's queue.
-        Some(_) => {
-            taken.steps = steps.iter().filter(|step| is_contended(step)).cloned().collect();
-            let looks = taken.steps.iter().map(|step| send(step, true));
-            let replies = join_all(looks).await;
-            let refusal = merge_refusals(claim, taken.steps.iter().cloned().zip(replies).collect())?;
-            if !refusal.holders.is_empty() {
-                taken.steps.clear();
-                return Ok(Acquired::Refused(refusal));
-            }
+        taken.steps = steps.iter().filter(|step| is_contended(step)).cloned().collect();
+        let looks = taken.steps.iter().map(|step| send(step, true));
+        let replies = join_all(looks).await;
+        let refusal = merge_refusals(claim, taken.steps.iter().cloned().zip(replies).collect())?;
+        if !refusal.holders.is_empty() {
+            taken.steps.clear();
+            return Ok(Acquired::Refused(refusal));
         }
+    } else if leases.background.latency.get() * 4 <= timeout {
         // Without wait queues, two calls could livelock, each getting only some of its keys. To
         // avoid that, all calls lock their first key and their contended keys in the same order.
-        None if leases.background.latency.get() * 4 <= timeout => {
-            let ends = (1..steps.len()).filter(|end| *end == 1 || is_contended(&steps[end - 1]));
-            round_ends.splice(..0, ends);
-        }
-        None => {}
+        let ends = (1..steps.len()).filter(|end| *end == 1 || is_contended(&steps[end - 1]));
+        round_ends.splice(..0, ends);
     }
-    let (mut replies, started) = (Vec::new(), leases.background.clock.now());
+    let mut replies = Vec::new();
+    let started = leases.background.clock.now();
     for (done, end) in (0..).zip(round_ends) {
         // The ttl runs from the first round. If two more rounds would exceed a third of the ttl or
         // half of the timeout, request all remaining locks now.
@@ -131,27 +137,24 @@ pub(super) async fn acquire(
             .iter()
             .map(|step| async { (step.clone(), send(step, false).await) });
         collect_round(leases, round.collect(), &mut replies, ttl, started).await;
-        if is_late || replies.iter().any(|(_, reply)| granted(reply).is_none()) {
+        if is_late || !replies.iter().all(is_granted) {
             break;
         }
     }
-    let grants: Vec<_> = replies
-        .iter()
-        .filter_map(|(step, reply)| Some((step.clone(), granted(reply)?)))
-        .collect();
+    let grants: Vec<_> = replies.iter().filter_map(grant_of).collect();
     let refusal = merge_refusals(claim, replies);
     let outcome = match refusal {
         Ok(refusal) if refusal.holders.is_empty() => common_grant(leases, &grants, ttl, &deadline).await,
         Ok(refusal) => {
             // The steps that were refused keep their positions.
-            taken.steps = grants.into_iter().map(|(step, _)| step).collect();
+            taken.steps = grants.into_iter().map(|grant| grant.step).collect();
             Ok(Acquired::Refused(refusal))
         }
         Err(failure) => Err(failure),
     };
     if let Ok(Acquired::Granted { .. }) = outcome {
         taken.steps.clear();
-    } else if !taken.release(&deadline).await && outcome.is_ok() && position.is_some() {
+    } else if !taken.release(&deadline).await && outcome.is_ok() && has_position {
         // The release may still arrive. Return an error, so that the call retries with a new claim,
         // which the late release cannot affect.
         taken.steps = steps;
@@ -183,7 +186,6 @@ async fn collect_round(
     started: BootInstant,
 ) {
     let mut limit = None;
-    let is_granted = |(_, reply): &StepReply| granted(reply).is_some();
     loop {
         if limit.is_none() && replies.iter().any(is_granted) {
             let now = leases.background.clock.now();
@@ -213,10 +215,17 @@ async fn collect_round(
     );
 }
 
-/// Returns the fencing token and the free permits of a grant.
-fn granted(reply: &BackendResult<Acquired>) -> Option<(Fence, u32)> {
+fn is_granted((_, reply): &StepReply) -> bool {
+    matches!(reply, Ok(Acquired::Granted { .. }))
+}
+
+fn grant_of((step, reply): &StepReply) -> Option<StepGrant> {
     match reply {
-        Ok(Acquired::Granted { fences, free_permits }) => Some((fences.first, *free_permits)),
+        Ok(Acquired::Granted { fences, free_permits }) => Some(StepGrant {
+            step: step.clone(),
+            fence: fences.first,
+            free_permits: *free_permits,
+        }),
         _ => None,
     }
 }
@@ -224,24 +233,20 @@ fn granted(reply: &BackendResult<Acquired>) -> Option<(Fence, u32)> {
 /// Gives all steps the largest of their fencing tokens.
 async fn common_grant(
     leases: &Arc<ActiveLeases>,
-    grants: &[(Claim, (Fence, u32))],
+    grants: &[StepGrant],
     ttl: Duration,
     deadline: &Deadline,
 ) -> BackendResult<Acquired> {
-    let fence = grants
-        .iter()
-        .map(|(_, (fence, _))| *fence)
-        .max()
-        .unwrap_or(Fence::from(0));
-    let behind = grants.iter().filter(|(_, (own, _))| *own < fence);
+    let fence = grants.iter().map(|grant| grant.fence).max().unwrap_or(Fence::from(0));
+    let behind = grants.iter().filter(|grant| grant.fence < fence);
     let backend = &leases.context.backend;
     let raised: Vec<_> = behind
-        .map(|(step, _)| backend.raise_fence(step, fence, ttl, deadline.left()))
+        .map(|grant| backend.raise_fence(&grant.step, fence, ttl, deadline.left()))
         .collect();
     join_all(raised).await.into_iter().collect::<BackendResult<()>>()?;
     Ok(Acquired::Granted {
         fences: Fences::one(fence),
-        free_permits: grants.iter().map(|(_, (_, free))| *free).min().unwrap_or(0),
+        free_permits: grants.iter().map(|grant| grant.free_permits).min().unwrap_or(0),
     })
 }
 

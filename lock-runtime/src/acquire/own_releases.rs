@@ -5,7 +5,7 @@
 
 use crate::backend::Refusal;
 use crate::background::clock::BootInstant;
-use crate::holder::token_of;
+use crate::holder::{StoredLock, token_of};
 use crate::key::Keys;
 use crate::lease::active_leases::ActiveLeases;
 use crate::lease::releases_in_flight::ReleaseId;
@@ -16,10 +16,15 @@ pub(super) struct OwnReleases {
     /// The releases of the call's keys that began before the call, and were still in flight at its
     /// last request. A refusal need not name them: it may name only the oldest of several holders.
     in_flight: Vec<ReleaseId>,
-    /// The owner token of the last claim that has refused the call after it was released, and since
-    /// when. Such a claim is left by a cancelled or failed request, and the backend retries its
-    /// release.
-    abandoned: Option<(String, BootInstant)>,
+    /// The last claim that has refused the call after it was released.
+    abandoned: Option<AbandonedClaim>,
+}
+
+/// A claim that a cancelled or failed request has left. The backend retries its release.
+struct AbandonedClaim {
+    token: String,
+    /// When it first refused the call.
+    since: BootInstant,
 }
 
 impl OwnReleases {
@@ -37,18 +42,27 @@ impl OwnReleases {
     /// Returns true if the last abandoned claim appeared after `time`, so its release is not late
     /// yet.
     pub(super) fn is_newer_than(&self, time: BootInstant) -> bool {
-        self.abandoned.as_ref().is_some_and(|(_, since)| *since > time)
+        self.abandoned.as_ref().is_some_and(|claim| claim.since > time)
     }
 
     pub(super) fn may_explain(&mut self, refusal: &Refusal, leases: &ActiveLeases) -> bool {
-        let is_released = |value: &str| leases.context.capabilities.releases.is_released(value.as_bytes());
-        let holders = || refusal.holders.iter().map(|holder| holder.value.as_str());
-        let abandoned = holders().next().filter(|_| holders().all(is_released)).map(token_of);
-        if let Some(token) = abandoned
-            && self.abandoned.as_ref().is_none_or(|(last, _)| last != token)
+        let releases = &leases.context.capabilities.releases;
+        let is_released = |holder: &StoredLock| releases.is_released(holder.value.as_bytes());
+        if let Some(first) = refusal.holders.first()
+            && refusal.holders.iter().all(is_released)
         {
-            self.abandoned = Some((token.to_owned(), leases.background.clock.now()));
+            self.record_abandoned(token_of(&first.value), leases.background.clock.now());
+            return true;
         }
-        abandoned.is_some() || !self.in_flight.is_empty()
+        !self.in_flight.is_empty()
+    }
+
+    fn record_abandoned(&mut self, token: &str, now: BootInstant) {
+        if self.abandoned.as_ref().is_none_or(|last| last.token != token) {
+            self.abandoned = Some(AbandonedClaim {
+                token: token.to_owned(),
+                since: now,
+            });
+        }
     }
 }

@@ -23,10 +23,12 @@ const AFTER_MISSED_TURN: Duration = Duration::from_secs(60);
 pub(super) struct Polls {
     /// See [`Wait::polls`].
     count: u32,
-    /// The owner token that the last refusal named, and when a refusal first named it.
-    last_holder: (String, BootInstant),
+    /// The owner token that the last refusal named. It is empty if the holder is unknown.
+    holder: String,
+    /// When `holder` last changed.
+    holder_since: Option<BootInstant>,
     missed_turns: u32,
-    last_missed_turn: BootInstant,
+    last_missed_turn: Option<BootInstant>,
 }
 
 /// A waiter's position on the server, as far as it affects its polls.
@@ -92,9 +94,10 @@ impl Polls {
     pub(super) fn new() -> Self {
         Self {
             count: 0,
-            last_holder: (String::new(), BootInstant::NEVER),
+            holder: String::new(),
+            holder_since: None,
             missed_turns: 0,
-            last_missed_turn: BootInstant::NEVER,
+            last_missed_turn: None,
         }
     }
 
@@ -102,13 +105,16 @@ impl Polls {
     /// not react when the lock has room.
     pub(super) fn record_missed_turn(&mut self, now: BootInstant) {
         if !self.has_missed_turn(now) {
-            (self.missed_turns, self.last_missed_turn) = (self.missed_turns + 1, now);
+            self.missed_turns += 1;
+            self.last_missed_turn = Some(now);
         }
     }
 
     fn has_missed_turn(&self, now: BootInstant) -> bool {
-        let is_recent = |earlier| now.since(self.last_missed_turn) < AFTER_MISSED_TURN * 4_u32.saturating_pow(earlier);
-        self.missed_turns.checked_sub(1).is_some_and(is_recent)
+        let Some(last) = self.last_missed_turn else {
+            return false;
+        };
+        now.since(last) < AFTER_MISSED_TURN * 4_u32.saturating_pow(self.missed_turns - 1)
     }
 
     /// Describes the wait before a request. It assumes the reply with the longest interval.
@@ -119,7 +125,7 @@ impl Polls {
             coverage,
             has_foreign_holder: false,
             has_missed_turn: self.has_missed_turn(now),
-            behind_holder: now.since(self.last_holder.1),
+            behind_holder: self.holder_since.map_or(Duration::ZERO, |since| now.since(since)),
             polls: u32::MAX,
             turns: 0,
             latency: Duration::ZERO,
@@ -142,8 +148,10 @@ impl Polls {
         position: Option<OnServer>,
     ) -> Duration {
         let coverage = position.map(|position| position.coverage);
-        if self.last_holder.0 != token_of(&holder.value) {
-            self.last_holder = (token_of(&holder.value).to_owned(), timing.replied);
+        let token = token_of(&holder.value);
+        if self.holder != token {
+            self.holder = token.to_owned();
+            self.holder_since = Some(timing.replied);
             // The lock is kept for this waiter until it polls, so poll fast in a queue that moves.
             if coverage == Some(Coverage::OwnProcess) {
                 self.count = 0;
@@ -239,7 +247,8 @@ mod tests {
 
     #[test]
     fn each_missed_turn_is_remembered_longer() {
-        let (mut polls, mut now) = (Polls::new(), BootInstant::from_nanos(0));
+        let mut polls = Polls::new();
+        let mut now = BootInstant::from_nanos(0);
         for minutes in [1, 4, 16] {
             assert!(!polls.has_missed_turn(now));
             polls.record_missed_turn(now);

@@ -30,10 +30,10 @@ impl Position {
         let Notification::Granted { fence, request_number } = notification else {
             return None;
         };
-        let (request, sent) = (self.request, self.sent);
+        let request = self.request;
         // The grant's ttl is counted from the last request, so the grant must belong to that
         // request. Half of the ttl must also be left, to allow for the first renewal.
-        let is_usable = request_number == request.request_number && now < sent.plus(request.grant_ttl / 2);
+        let is_usable = request_number == request.request_number && now < self.sent.plus(request.grant_ttl / 2);
         if !is_usable {
             return None;
         }
@@ -41,7 +41,10 @@ impl Position {
             first: fence,
             count: request.fences,
         };
-        let timing = Timing { sent, replied: now };
+        let timing = Timing {
+            sent: self.sent,
+            replied: now,
+        };
         Some(Grant::new(
             self.claim.clone(),
             fences,

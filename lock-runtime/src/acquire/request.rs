@@ -83,8 +83,10 @@ impl Acquirer {
     }
 
     async fn ask_backend(&self, request: &Request) -> BackendResult<Acquired> {
-        let (leases, claim, acquire, timeout) =
-            (&self.active_leases, &request.claim, &request.acquire, request.timeout);
+        let leases = &self.active_leases;
+        let claim = &request.claim;
+        let acquire = &request.acquire;
+        let timeout = request.timeout;
         #[cfg(feature = "once")]
         if acquire.max_result_len.is_some() {
             return Box::pin(self.large_results.acquire(leases, claim, acquire, timeout)).await;
@@ -113,11 +115,14 @@ impl Acquirer {
         if !is_stored {
             return;
         }
-        let waiter = self.queues.with(|queues| {
-            let waiter = queues.waiters.get_mut(&request.call);
-            waiter.map(|waiter| waiter.claim.record_stored())
+        let has_waiter = self.queues.with(|queues| {
+            let Some(waiter) = queues.waiters.get_mut(&request.call) else {
+                return false;
+            };
+            waiter.claim.record_stored();
+            true
         });
-        if waiter.is_none() {
+        if !has_waiter {
             release::give_up(&self.active_leases, request.claim, request.acquire.ttl);
         }
     }

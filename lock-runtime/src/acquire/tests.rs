@@ -340,7 +340,8 @@ async fn waiter_retries_if_grant_expires_before_it_is_polled() {
 async fn expired_grant_does_not_extend_wait() {
     let replies = [granted(), BUSY, BUSY].map(|reply| (AT_ONCE, Ok(reply)));
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
-    let (options, began) = (waiting(ms(300)).ttl(ms(100)).never_renew(), Instant::now());
+    let options = waiting(ms(300)).ttl(ms(100)).never_renew();
+    let began = Instant::now();
     let mut call = pin!(acquire(&manager, &options));
     assert!(call.as_mut().now_or_never().is_none());
     sleep(ms(200)).await;
@@ -381,8 +382,10 @@ async fn waiter_with_expired_grant_requeues_behind_local_waiters() {
     let grant = |after, fence| (after, Ok(Acquired::granted(Fences::one(Fence::from(fence)))));
     let replies = [grant(AT_ONCE, 1), grant(ms(500), 2), grant(AT_ONCE, 3)];
     let (_backend, manager) = MockBackend::default().acquires(replies).manager();
-    let (short, long) = (waiting(LONG).ttl(ms(100)).never_renew(), waiting(LONG));
-    let (mut late, mut other) = (pin!(acquire(&manager, &short)), pin!(acquire(&manager, &long)));
+    let short = waiting(LONG).ttl(ms(100)).never_renew();
+    let long = waiting(LONG);
+    let mut late = pin!(acquire(&manager, &short));
+    let mut other = pin!(acquire(&manager, &long));
     assert!(late.as_mut().now_or_never().is_none() && other.as_mut().now_or_never().is_none());
     sleep(ms(200)).await;
     let (late, other) = tokio::join!(late, other);
@@ -502,7 +505,8 @@ async fn acquire_during_shutdown(manager: &Arc<ManagerInner>) -> Result<LeaseHan
         sleep(ms(100)).await;
         crate::manager::close_to(manager, Caller::Outside);
     };
-    tokio::join!(acquire(manager, &options), closing).0
+    let (outcome, ()) = tokio::join!(acquire(manager, &options), closing);
+    outcome
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,8 @@ use crate::options::WaitLimits;
 
 /// How long a non-waiting call retries failed requests. Such a call must return within 5 s.
 const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
-const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+const SHORTEST_BACKOFF: Duration = Duration::from_millis(10);
+const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
 
 /// The two limits of a call.
 ///
@@ -48,7 +49,7 @@ impl TimeLimits {
             failing_since: None,
             was_refused: false,
             met_own_release: None,
-            retries: JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1),
+            retries: JitteredBackoff::new(SHORTEST_BACKOFF, LONGEST_BACKOFF),
         }
     }
 
@@ -87,8 +88,10 @@ impl TimeLimits {
     /// Returns when a call that does not poll gives up on the backend. Returns `None` if it must
     /// watch for an outage itself, because it has an `outage_timeout`.
     pub(super) fn passive_deadline(&self, now: BootInstant) -> Option<BootInstant> {
-        let must_watch = self.failing_since.is_none() && self.wait.outage != Duration::MAX;
-        (!must_watch).then(|| self.backend_deadline(now, self.wait.outage))
+        if self.failing_since.is_none() && self.wait.outage != Duration::MAX {
+            return None;
+        }
+        Some(self.backend_deadline(now, self.wait.outage))
     }
 
     /// Returns how long to wait for a reply, which a healthy server sends within `grace`. The

@@ -14,7 +14,10 @@ const MAX_VACANCIES: usize = 64;
 /// wasted. The cure is adaptive LIFO (Maurer, "Fail at Scale", 2015). Here a new call moves forward
 /// only into a vacant place, so no call has more calls ahead of it than if nobody had given up.
 #[derive(Default)]
-pub(super) struct Vacancies(VecDeque<Vacancy>);
+pub(super) struct Vacancies {
+    /// The most recently vacated place comes first.
+    places: VecDeque<Vacancy>,
+}
 
 struct Vacancy {
     lock: Arc<str>,
@@ -26,16 +29,16 @@ struct Vacancy {
 impl Vacancies {
     /// Keeps a place for as long again as it has been taken.
     pub(super) fn add(&mut self, lock: Arc<str>, since: BootInstant, now: BootInstant) {
-        self.0.truncate(MAX_VACANCIES - 1);
+        self.places.truncate(MAX_VACANCIES - 1);
         let until = now.plus(now.since(since));
-        self.0.push_front(Vacancy { lock, since, until });
+        self.places.push_front(Vacancy { lock, since, until });
     }
 
     /// Returns the time of the lock's oldest vacancy, for a call that has just `arrived`.
     pub(super) fn take(&mut self, lock: &str, arrived: BootInstant) -> Option<BootInstant> {
-        self.0.retain(|vacancy| vacancy.until > arrived);
+        self.places.retain(|vacancy| vacancy.until > arrived);
         let is_ahead = |vacancy: &Vacancy| &*vacancy.lock == lock && vacancy.since < arrived;
-        let index = self.0.iter().rposition(is_ahead)?;
-        Some(self.0.remove(index)?.since)
+        let index = self.places.iter().rposition(is_ahead)?;
+        Some(self.places.remove(index)?.since)
     }
 }

@@ -16,7 +16,8 @@ fn unconfirmed() -> BackendResult<Acquired> {
 /// rejected a call, and when it sent a probe.
 async fn calls_at(backend: MockBackend, times: impl IntoIterator<Item = u64>) -> (Vec<u64>, Vec<u128>) {
     let (backend, manager) = backend.manager();
-    let (began, mut rejected) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut rejected = Vec::new();
     for time in times {
         tokio::time::sleep_until(began + ms(time)).await;
         let outcome = acquire(&manager, &CallOptions::fail()).await;

@@ -131,7 +131,8 @@ fn granting_two(delay: Duration) -> (Arc<MockBackend>, Arc<ManagerInner>) {
 async fn hand_off_requires_quarter_of_ttl_left() {
     // A ttl of 400 ms minus the clock drift is 394 ms.
     for (delay, fence) in [(294, 101), (295, 7)] {
-        let ((_backend, manager), options) = (granting_two(ms(delay)), waiting(LONG).ttl(ms(400)));
+        let (_backend, manager) = granting_two(ms(delay));
+        let options = waiting(LONG).ttl(ms(400));
         let call = async || acquire(&manager, &options).await.unwrap().inner().fence.get();
         assert_eq!(tokio::join!(biased; call(), call()), (100, fence));
     }
@@ -143,7 +144,8 @@ async fn lease_is_not_handed_off_to_waiter_with_request_in_flight() {
     let first = Fence::from(100);
     let two = Acquired::granted(Fences { first, count: 2 });
     let replies = [(10, BUSY), (50, two), (100, granted())].map(|(delay, reply)| (ms(delay), Ok(reply)));
-    let ((backend, manager), began) = (MockBackend::default().acquires(replies).manager(), Instant::now());
+    let (backend, manager) = MockBackend::default().acquires(replies).manager();
+    let began = Instant::now();
     let call = async |start, wait| {
         sleep(ms(start)).await;
         acquire(&manager, &waiting(ms(wait))).await.unwrap().inner().fence.get()
@@ -155,7 +157,8 @@ async fn lease_is_not_handed_off_to_waiter_with_request_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn handed_off_lease_renews_within_quarter_of_remaining_time() {
-    let ((backend, manager), options) = (granting_two(AT_ONCE), waiting(LONG).ttl(ms(4_000)));
+    let (backend, manager) = granting_two(AT_ONCE);
+    let options = waiting(LONG).ttl(ms(4_000));
     let first = async { drop(acquire(&manager, &options).await) };
     let ((), _lease) = tokio::join!(biased; first, acquire(&manager, &options));
     sleep(ms(1_000)).await;

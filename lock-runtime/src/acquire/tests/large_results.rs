@@ -32,7 +32,10 @@ async fn call_shares_only_fetch_sent_after_it_began() {
     let results = join_all([0, 0, 20, 40].map(|start| result_of(&manager, start))).await;
     assert_eq!(results, ["old", "old", "new", "new"]);
     let acquirer = manager.acquirer(&Key::from("k")).unwrap();
-    assert!(acquirer.large_results.0.lock().is_empty(), "the result was not freed");
+    assert!(
+        acquirer.large_results.by_name.lock().is_empty(),
+        "the result was not freed"
+    );
     let requests = backend.parameters.lock().unwrap();
     let limits = requests.iter().map(|request| request.max_result_len.unwrap());
     assert!(limits.eq([usize::MAX, 4_096, 4_096, 4_096, usize::MAX]));

@@ -105,7 +105,7 @@ async fn remaining_keys_are_requested_together_when_time_is_short() {
     ] {
         let options = waiting(LONG).ttl(ms(ttl)).never_renew();
         let (_, requests) = lock(second_is_held_at_first(latency), "abcd", &options).await;
-        let last_round = requests.rsplit_once(": ").unwrap().1;
+        let (_, last_round) = requests.rsplit_once(": ").unwrap();
         let expected = if is_short {
             "acquire b, acquire c, acquire d"
         } else {
@@ -125,7 +125,8 @@ async fn round_time_is_estimated_from_mean_of_earlier_rounds() {
         let first_request = [free(1), held(), held(), free(1), free(1)];
         let backend = replying(100, first_request.into_iter().chain((0..5).map(|_| free(2))));
         let (_, requests) = lock(backend, "abcde", &waiting(LONG).ttl(ms(ttl)).never_renew()).await;
-        assert_eq!(requests.rsplit_once(": ").unwrap().1, last_round, "{requests}");
+        let (_, sent_last) = requests.rsplit_once(": ").unwrap();
+        assert_eq!(sent_last, last_round, "{requests}");
     }
 }
 
@@ -189,13 +190,8 @@ async fn waiter_keeps_claim_only_after_confirmed_release() {
 #[tokio::test(start_paused = true)]
 async fn conflict_is_reported_despite_failed_release() {
     let backend = MockBackend::default().acquires([free(1), held()].map(|reply| (AT_ONCE, reply)));
-    assert!(
-        lock(backend, "ab", &CallOptions::fail())
-            .await
-            .0
-            .unwrap_err()
-            .is_conflict()
-    );
+    let (outcome, _) = lock(backend, "ab", &CallOptions::fail()).await;
+    assert!(outcome.unwrap_err().is_conflict());
 }
 
 #[tokio::test(start_paused = true)]
@@ -211,7 +207,8 @@ async fn refusal_moves_later_waiters_to_queue_of_held_key() {
     // The first call is refused by `b`, and then by `a`.
     let replies = [free(1), held(), held(), held(), held()];
     let (backend, manager) = replying(10, replies).manager();
-    let (options, began) = (waiting(LONG), Instant::now());
+    let options = waiting(LONG);
+    let began = Instant::now();
     let call = async |start, keys| {
         sleep(ms(start)).await;
         drop(timeout(ms(200), acquire_all(&manager, keys, &options)).await);
@@ -243,10 +240,8 @@ fn waiter_reserves_free_keys_for_growing_periods() {
         .text(),
         ..StoredLock::unknown(None)
     };
-    let (both, mut keys) = (
-        Keys::from(vec![Key::from("a"), Key::from("b")]),
-        ContendedKeys::default(),
-    );
+    let both = Keys::from(vec![Key::from("a"), Key::from("b")]);
+    let mut keys = ContendedKeys::default();
     assert_eq!(keys.waits_for(&both), WaitsFor::Nothing);
     let mut refuse = |holders: &[(usize, u64)], now| {
         let refusal = Refusal {
@@ -292,6 +287,7 @@ async fn overdue_reply_releases_other_keys_after_500_ms() {
     // If all replies are slow, the call waits longer.
     for (second, is_granted) in [(2_000, true), (2_001, false)] {
         let backend = replying(0, []).acquires([(ms(1_000), free(1)), (ms(second), free(1))]);
-        assert_eq!(lock(backend, "ab", &CallOptions::fail()).await.0.is_ok(), is_granted);
+        let (outcome, _) = lock(backend, "ab", &CallOptions::fail()).await;
+        assert_eq!(outcome.is_ok(), is_granted);
     }
 }

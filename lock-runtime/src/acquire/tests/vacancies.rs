@@ -21,7 +21,8 @@ async fn head_start(backend: &MockBackend, manager: &Arc<ManagerInner>, keys: &s
 #[tokio::test(start_paused = true)]
 async fn place_stays_vacant_for_as_long_as_it_was_taken() {
     for (pause, inherited) in [(0, 100), (99, 199), (100, 0)] {
-        let ((backend, manager), options) = (refusing(AT_ONCE).manager(), waiting(LONG));
+        let (backend, manager) = refusing(AT_ONCE).manager();
+        let options = waiting(LONG);
         give_up_after(100, &manager, "k", &resolved(&options)).await;
         sleep(ms(pause)).await;
         assert_eq!(head_start(&backend, &manager, "k", &options).await, ms(inherited));
@@ -56,7 +57,8 @@ async fn vacancy_gives_no_head_start_to_reader_or_on_other_keys() {
 async fn only_first_place_is_passed_on_just_once() {
     // A patient call waits behind the vacant place, or ahead of it. The last call polls after it.
     for (patient_starts, is_inherited) in [(20, false), (0, true)] {
-        let ((backend, manager), options) = (refusing(AT_ONCE).manager(), resolved(&waiting(LONG)));
+        let (backend, manager) = refusing(AT_ONCE).manager();
+        let options = resolved(&waiting(LONG));
         let call = async |start, patience| {
             sleep(ms(start)).await;
             give_up_after(patience, &manager, "k", &options).await;
@@ -74,7 +76,8 @@ async fn only_first_place_is_passed_on_just_once() {
 
 #[tokio::test(start_paused = true)]
 async fn only_64_latest_vacancies_are_kept() {
-    let ((backend, manager), options) = (refusing(AT_ONCE).manager(), waiting(LONG));
+    let (backend, manager) = refusing(AT_ONCE).manager();
+    let options = waiting(LONG);
     let call = async |start| {
         sleep(ms(start)).await;
         give_up_after(200, &manager, "k", &resolved(&options)).await;
@@ -88,7 +91,8 @@ async fn only_cancelled_body_leaves_vacancy() {
     for (is_cancelled, inherited) in [(true, 100), (false, 0)] {
         let replies = [(AT_ONCE, BUSY), (ms(100), granted()), (AT_ONCE, BUSY), (AT_ONCE, BUSY)];
         let backend = MockBackend::default().acquires(replies.map(|(delay, reply)| (delay, Ok(reply))));
-        let ((backend, manager), options) = (backend.manager(), waiting(LONG));
+        let (backend, manager) = backend.manager();
+        let options = waiting(LONG);
         let mut lease = acquire(&manager, &options).await.unwrap();
         if !is_cancelled {
             drop(lease.end_call());

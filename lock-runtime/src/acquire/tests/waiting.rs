@@ -11,7 +11,8 @@ use crate::manager::mock_backend::claim;
 #[tokio::test(start_paused = true)]
 async fn only_first_waiter_polls_twice_per_second() {
     let (backend, manager) = refusing(AT_ONCE).manager();
-    let (options, began) = (waiting(ms(1_200)), Instant::now());
+    let options = waiting(ms(1_200));
+    let began = Instant::now();
     for outcome in join_all((0..50).map(|_| acquire(&manager, &options))).await {
         assert!(outcome.map(drop).unwrap_err().is_conflict());
     }
@@ -40,7 +41,8 @@ async fn timed_out_waiter_ignores_refusal_from_before_it_began() {
 #[tokio::test(start_paused = true)]
 async fn next_waiter_takes_over_from_cancelled_waiter() {
     let (backend, manager) = refusing(AT_ONCE).manager();
-    let (options, began) = (waiting(LONG), Instant::now());
+    let options = waiting(LONG);
+    let began = Instant::now();
     let call = |patience| timeout(ms(patience), acquire(&manager, &options));
     assert!(
         join_all([call(100), call(200), call(150)])
@@ -59,7 +61,8 @@ async fn all_queued_waiters_fail_after_10_s_of_outage() {
     let (_backend, manager) = MockBackend::default()
         .acquires(replies.map(|reply| (AT_ONCE, reply)))
         .manager();
-    let (options, began) = (CallOptions::retry(), Instant::now());
+    let options = CallOptions::retry();
+    let began = Instant::now();
     for outcome in join_all((0..20).map(|_| acquire(&manager, &options))).await {
         assert!(outcome.map(drop).unwrap_err().is_unavailable());
     }
@@ -73,7 +76,8 @@ async fn next_waiter_pauses_until_release_or_100_ms_after_grant() {
             .acquires([granted(), granted()].map(|reply| (AT_ONCE, Ok(reply))))
             .releases([(ms(40), Ok(Released::Done))])
             .manager();
-        let (options, began) = (waiting(LONG), Instant::now());
+        let options = waiting(LONG);
+        let began = Instant::now();
         let call = async || {
             let _lease = acquire(&manager, &options).await.unwrap();
             sleep(ms(body)).await;
@@ -92,7 +96,8 @@ async fn grant_wakes_one_waiter_per_free_permit() {
     };
     let replies = [BUSY, BUSY, BUSY, BUSY, BUSY, room].map(|reply| (ms(10), Ok(reply)));
     let (backend, manager) = MockBackend::default().acquires(replies).manager();
-    let (options, began) = (waiting(LONG).permits(3), Instant::now());
+    let options = waiting(LONG).permits(3);
+    let began = Instant::now();
     let calls = join_all((0..5).map(|_| acquire(&manager, &options)));
     assert!(timeout(ms(100), calls).await.is_err());
     assert_eq!(backend.acquired(began), [0, 0, 0, 0, 0, 10, 20, 20]);
@@ -128,7 +133,8 @@ async fn unpolled_time_does_not_count_as_outage() {
 async fn release_wakes_no_reader_behind_local_writer() {
     let (backend, manager) = refusing(ms(10)).manager();
     let holder = holding(&manager, &CallOptions::fail());
-    let (writer, reader) = (waiting(LONG), waiting(LONG).shared());
+    let writer = waiting(LONG);
+    let reader = waiting(LONG).shared();
     let calls = join_all([&reader, &reader, &writer, &reader].map(|options| acquire(&manager, options)));
     let mut calls = pin!(calls);
     assert!(timeout(ms(100), &mut calls).await.is_err());
@@ -154,7 +160,9 @@ async fn requests_after(waiter: CallOptions, holders: &[CallOptions], notificati
 
 #[tokio::test(start_paused = true)]
 async fn release_wakes_only_waiters_that_can_acquire() {
-    let (writer, reader, permit) = (waiting(LONG), waiting(LONG).shared(), waiting(LONG).permits(3));
+    let writer = waiting(LONG);
+    let reader = waiting(LONG).shared();
+    let permit = waiting(LONG).permits(3);
     let cases = [
         (writer, &[reader][..], 1),
         (reader, &[writer], 5),
@@ -181,7 +189,8 @@ async fn release_adds_next_waiter_to_server_queue_if_absent() {
         let mut backend = MockBackend::default().acquires([(AT_ONCE, Ok(granted())), (ms(10), Ok(BUSY))]);
         backend.has_wait_queues = true;
         let (backend, manager) = backend.manager();
-        let (options, began) = (waiting(LONG), Instant::now());
+        let options = waiting(LONG);
+        let began = Instant::now();
         let call = async || {
             let _lease = acquire(&manager, &options).await.unwrap();
             sleep(ms(body)).await;
@@ -197,7 +206,8 @@ async fn release_adds_next_waiter_whose_request_will_follow_it() {
     let mut backend = MockBackend::default().acquires([(ms(10), Ok(granted()))]);
     backend.has_wait_queues = true;
     let (backend, manager) = backend.manager();
-    let (options, began) = (waiting(LONG), Instant::now());
+    let options = waiting(LONG);
+    let began = Instant::now();
     let mut next = pin!(acquire(&manager, &options));
     let holder = tokio::select! {
         biased;
@@ -243,7 +253,8 @@ async fn waiter_in_server_queue_keeps_claim_and_polls_less_often() {
         let mut backend = refusing(ms(50));
         backend.has_wait_queues = has_wait_queues;
         let (backend, manager) = backend.manager();
-        let (options, began) = (CallOptions::retry().backoff(ms(10), ms(300)), Instant::now());
+        let options = CallOptions::retry().backoff(ms(10), ms(300));
+        let began = Instant::now();
         drop(timeout(ms(if has_wait_queues { 310 } else { 150 }), acquire(&manager, &options)).await);
         let sent = backend.acquired(began);
         assert_eq!((sent.len(), sent[2] == 300), (3, has_wait_queues), "{sent:?}");
@@ -260,7 +271,9 @@ async fn second_waiter_reports_held_key_and_remaining_ttl() {
     let mut backend = MockBackend::default().acquires((0..9).map(|_| (AT_ONCE, Ok(Acquired::refused(holder())))));
     backend.has_wait_queues = true;
     let (backend, manager) = backend.manager();
-    let (patient, brief, began) = (waiting(ms(900)), waiting(ms(600)), Instant::now());
+    let patient = waiting(ms(900));
+    let brief = waiting(ms(600));
+    let began = Instant::now();
     let second = async {
         sleep(ms(100)).await;
         acquire_all(&manager, "ak", &brief).await.map(drop).unwrap_err()
@@ -276,10 +289,8 @@ async fn waiter_behind_local_holder_names_it_in_conflict() {
     let (_backend, manager) = MockBackend::default().acquires([(ms(10), Ok(granted()))]).manager();
     let options = waiting(ms(50));
     let (holder, waiter) = tokio::join!(biased; acquire(&manager, &options), acquire(&manager, &options));
-    let (value, error) = (
-        holder.unwrap().inner().claim.value.text(),
-        waiter.map(drop).unwrap_err(),
-    );
+    let value = holder.unwrap().inner().claim.value.text();
+    let error = waiter.map(drop).unwrap_err();
     assert_eq!(error.holder().unwrap().token(), crate::holder::token_of(&value));
 }
 
@@ -294,8 +305,10 @@ async fn waiter_with_outage_timeout_sends_own_request_if_reply_is_overdue() {
     for (only_reply, outage_timeout, sent) in cases {
         let mut backend = MockBackend::default().acquires([(ms(300), Ok(only_reply))]);
         backend.has_wait_queues = true;
-        let ((backend, manager), began) = (backend.manager(), Instant::now());
-        let (patient, last) = (resolved(&waiting(LONG)), with_outage_timeout(outage_timeout));
+        let (backend, manager) = backend.manager();
+        let began = Instant::now();
+        let patient = resolved(&waiting(LONG));
+        let last = with_outage_timeout(outage_timeout);
         let calls = [&patient, &patient, &last].map(|options| acquire_resolved(&manager, "k", options));
         assert!(timeout(ms(4_000), join_all(calls)).await.is_err());
         assert_eq!(backend.acquired(began), sent);
@@ -306,7 +319,8 @@ async fn waiter_with_outage_timeout_sends_own_request_if_reply_is_overdue() {
 fn waiter_without_notifications_polls_fast_while_holder_changes() {
     fastrand::seed(7);
     let options = waiting(LONG).backoff(ms(10), ms(400));
-    let (mut polls, options) = (Polls::new(), resolved(&options));
+    let mut polls = Polls::new();
+    let options = resolved(&options);
     let now = crate::background::clock::Clock::Real.now();
     let timing = crate::acquire::grant::Timing {
         sent: now,
@@ -337,7 +351,8 @@ fn waiter_without_notifications_polls_fast_while_holder_changes() {
 async fn removed_waiter_is_no_longer_successor_of_release() {
     let mut backend = MockBackend::default().acquires([(ms(10), Ok(granted()))]);
     backend.has_wait_queues = true;
-    let ((_backend, manager), options) = (backend.manager(), waiting(LONG));
+    let (_backend, manager) = backend.manager();
+    let options = waiting(LONG);
     let mut calls = pin!(join_all([acquire(&manager, &options), acquire(&manager, &options)]));
     assert!(timeout(ms(20), &mut calls).await.is_err());
     let acquirer = manager.acquirer(&Key::from("k")).unwrap();
