@@ -42,11 +42,6 @@ impl Grant {
     /// from the reply (Redis documentation; node-redlock#296).
     pub(super) fn new(claim: Claim, fences: Fences, ttl: Duration, timing: Timing, options: &LeaseOptions) -> Self {
         let deadline = deadline(timing.sent, ttl);
-        let mut next_renewal = next_renewal(timing.sent, options);
-        // Until this renewal, a short stall would cost the lease.
-        if ttl < options.ttl {
-            next_renewal = next_renewal.min(timing.replied);
-        }
         let hand_offs = if fences.count > 1 {
             Some(Box::new(HandOffBudget {
                 left: fences.count - 1,
@@ -57,15 +52,19 @@ impl Grant {
         } else {
             None
         };
-        let lease = NewLease {
+        let mut lease = NewLease {
             claim,
             fence: fences.first,
             deadline,
-            next_renewal,
+            next_renewal: next_renewal(timing.sent, options),
             granted_at: timing.replied,
-            place: BootInstant::NEVER,
+            place: None,
             hand_offs,
         };
+        // Until this renewal, a short stall would cost the lease.
+        if ttl < options.ttl {
+            lease.renew_by(timing.replied);
+        }
         Self {
             lease,
             room: 0,

@@ -23,7 +23,8 @@ const MIN_REMAINING: Duration = Duration::from_millis(500);
 impl Waiters for WaitQueues {
     fn hand_off(&self, lease: &LeaseInner, budget: &HandOffBudget) -> bool {
         let now = lease.clock.now();
-        let (deadline, renewal) = lease.schedule_after_hand_off(now);
+        let deadline = lease.deadline();
+        let inherited_renewal = lease.renewal_after_hand_off(now);
         let remaining = deadline.since(now);
         if budget.left == 0 || now >= budget.until || remaining < MIN_REMAINING.min(lease.options.ttl / 4) {
             return false;
@@ -36,18 +37,22 @@ impl Waiters for WaitQueues {
                 return false;
             }
             let options = next.options.lease;
-            let lease = NewLease {
+            let mut lease = NewLease {
                 claim: lease.claim.clone(),
                 fence: Fence::from(lease.fence.get() + 1),
                 deadline,
-                next_renewal: next_renewal(now, &options).min(renewal).min(now.plus(remaining / 4)),
+                next_renewal: next_renewal(now, &options),
                 granted_at: now,
-                place: BootInstant::NEVER,
+                place: None,
                 hand_offs: Some(Box::new(HandOffBudget {
                     left: budget.left - 1,
                     ..*budget
                 })),
             };
+            lease.renew_by(now.plus(remaining / 4));
+            if let Some(due) = inherited_renewal {
+                lease.renew_by(due);
+            }
             next.claim.accept_hand_off(Grant {
                 lease,
                 room: 0,
@@ -63,10 +68,10 @@ impl Waiters for WaitQueues {
         names.any(|exclusive| self.with(|queues| queues.of_lock(&exclusive).next().is_some()))
     }
 
-    fn vacate(&self, lease: &LeaseInner) {
+    fn vacate(&self, lease: &LeaseInner, place: BootInstant) {
         let now = lease.clock.now();
         for key in lease.claim.keys.all() {
-            self.with(|queues| queues.vacancies.add(key.name().into(), lease.place, now));
+            self.with(|queues| queues.vacancies.add(key.name().into(), place, now));
         }
     }
 

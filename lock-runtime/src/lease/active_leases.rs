@@ -49,7 +49,7 @@ pub(crate) trait Waiters: Send + Sync {
     fn has_queue_for(&self, keys: &Keys) -> bool;
 
     /// Leaves the place of a call that was dropped during its body to a new call.
-    fn vacate(&self, lease: &LeaseInner);
+    fn vacate(&self, lease: &LeaseInner, place: BootInstant);
 
     /// Wakes the waiters that may get the lock after `released`, a single-key claim, is released.
     /// Call this just before sending the release, so that their requests follow it.

@@ -9,7 +9,6 @@ use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{AfterRelease, BackendError, BackendResult, Claim, Release, Released, runtime_ended};
-use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
 use crate::background::task::Task;
 use crate::background::thread_exit;
@@ -105,8 +104,10 @@ impl ActiveLeases {
     ) -> Option<PendingRelease> {
         let ending = lease.start_release()?;
         // If a lock passes quickly, the calls of an overload give up in their bodies instead.
-        if end == HoldEnd::Cancelled && lease.place != BootInstant::NEVER {
-            self.waiters.vacate(lease);
+        if end == HoldEnd::Cancelled
+            && let Some(place) = lease.place
+        {
+            self.waiters.vacate(lease, place);
         }
         // The next waiter must not get a lock that may no longer exist, and only the server can
         // make it wait for a tied transaction.
@@ -249,7 +250,7 @@ struct Storing {
     leases: Arc<ActiveLeases>,
     lease: Arc<LeaseInner>,
     /// Any renewal changes the time of the next event.
-    first_event: BootInstant,
+    first_event: crate::background::clock::BootInstant,
 }
 
 #[cfg(feature = "once")]

@@ -6,7 +6,6 @@ use super::{AcquireCall, Acquisition, State};
 use crate::acquire::contended_keys::ContendedKeys;
 use crate::acquire::grant::{Grant, Timing};
 use crate::acquire::queue::LastReply;
-use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::lease::handle::LeaseHandle;
 
@@ -34,10 +33,10 @@ impl AcquireCall<'_> {
         );
         let mut lease = grant.lease;
         if lease.claim.is_contended {
-            lease.place = waiter.place_to_leave().unwrap_or(BootInstant::NEVER);
+            lease.place = waiter.place_to_leave();
         }
         lease.granted_at = now;
-        lease.next_renewal = lease.next_renewal.max(now);
+        lease.next_renewal = lease.next_renewal.map(|due| due.max(now));
         let leases = &self.acquirer.active_leases;
         match LeaseHandle::start(leases, lease, self.options, &self.telemetry, self.limits.started) {
             Some(handle) => Ok(State::Done(Acquisition::Lease(handle))),

@@ -59,7 +59,7 @@ pub(crate) struct LeaseInner {
     pub(crate) granted_at: BootInstant,
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,
     /// See [`NewLease::place`].
-    pub(crate) place: BootInstant,
+    pub(crate) place: Option<BootInstant>,
     /// The number of `LeaseHandle`s that keep the lease held.
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
@@ -145,7 +145,7 @@ impl LeaseInner {
         let state = State {
             lifecycle: Lifecycle::new(grant.deadline, max_end),
             stop: Stop::NotRequested,
-            renewal: Renewal::planned_for(Some(grant.next_renewal).filter(|at| *at != BootInstant::NEVER)),
+            renewal: Renewal::planned_for(grant.next_renewal),
             failing: None,
             finished_at: None,
             ties: 0,
@@ -236,7 +236,8 @@ impl LeaseInner {
             return AfterRelease::Nothing;
         };
         let rest = hold_at_least.saturating_sub(self.held_for());
-        // If no body ran, keeping the lock would make other replicas skip work that nobody has done.
+        // If no body ran, keeping the lock would make other replicas skip work that nobody has
+        // done.
         if rest.is_zero() || !self.is_used.load(Ordering::Acquire) {
             return AfterRelease::Nothing;
         }

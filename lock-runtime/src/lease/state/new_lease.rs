@@ -12,15 +12,22 @@ pub(crate) struct NewLease {
     pub(crate) fence: Fence,
     /// The lease is valid before this moment.
     pub(crate) deadline: BootInstant,
-    pub(crate) next_renewal: BootInstant,
+    /// `None` if renewal is turned off.
+    pub(crate) next_renewal: Option<BootInstant>,
     /// When the grant or hand-off arrived. `AcquireCall::start_lease` replaces it with the time at
     /// which the call takes the lease.
     pub(crate) granted_at: BootInstant,
     /// `None` allows no hand-off: the lease is released to the backend.
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,
-    /// The time of the place in a wait queue that becomes vacant if the body is cancelled, or
-    /// `NEVER`.
-    pub(crate) place: BootInstant,
+    /// The time of the place in a wait queue that becomes vacant if the body is cancelled.
+    pub(crate) place: Option<BootInstant>,
+}
+
+impl NewLease {
+    /// Makes the first renewal due at `at`, unless it is due earlier.
+    pub(crate) fn renew_by(&mut self, at: BootInstant) {
+        self.next_renewal = Some(self.next_renewal.map_or(at, |due| due.min(at)));
+    }
 }
 
 /// Limits how often a lease may be handed to waiters of this process.
@@ -48,12 +55,11 @@ pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
     sent.plus_nanos(ttl.saturating_sub(ttl / 100 + GRAIN))
 }
 
-/// Returns the time of the next renewal. The time is moved earlier by up to a tenth of the renewal
-/// interval, so that leases granted together are not always renewed together.
-pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootInstant {
-    options.renew_every.map_or(BootInstant::NEVER, |period| {
-        let period = nanos(period);
-        let early = fastrand::u64(0..=period / 10);
-        sent.plus_nanos(period - early)
-    })
+/// Returns the time of the next renewal, or `None` if renewal is turned off. The time is moved
+/// earlier by up to a tenth of the renewal interval, so that leases granted together are not always
+/// renewed together.
+pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> Option<BootInstant> {
+    let period = nanos(options.renew_every?);
+    let early = fastrand::u64(0..=period / 10);
+    Some(sent.plus_nanos(period - early))
 }

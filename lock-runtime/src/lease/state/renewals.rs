@@ -172,7 +172,7 @@ impl LeaseInner {
         let reason = match reply {
             Ok(Renewed::Extended) => {
                 state.lifecycle.extend_to(deadline(sent, self.options.ttl));
-                if let Some(due) = Some(next_renewal(sent, &self.options)).filter(|at| *at != BootInstant::NEVER) {
+                if let Some(due) = next_renewal(sent, &self.options) {
                     state.renewal.plan(due);
                 }
                 state.failing = None;
@@ -196,16 +196,13 @@ impl LeaseInner {
         Applied::Nothing
     }
 
-    /// Returns the deadline that the next holder inherits in a hand-off, and the time by which it
-    /// must renew.
-    pub(crate) fn schedule_after_hand_off(&self, now: BootInstant) -> (BootInstant, BootInstant) {
-        let state = self.state.lock();
-        let next_renewal = match state.renewal {
-            Renewal::Unplanned => BootInstant::NEVER,
-            Renewal::DueAt(due) => due,
+    /// Returns the time by which the next holder must renew, if the lease is handed off now.
+    pub(crate) fn renewal_after_hand_off(&self, now: BootInstant) -> Option<BootInstant> {
+        match self.state.lock().renewal {
+            Renewal::Unplanned => None,
+            Renewal::DueAt(due) => Some(due),
             // The reply will extend only this lease, so the next holder needs a renewal of its own.
-            Renewal::InFlight { .. } => now,
-        };
-        (state.lifecycle.deadline(), next_renewal)
+            Renewal::InFlight { .. } => Some(now),
+        }
     }
 }

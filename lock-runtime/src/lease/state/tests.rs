@@ -31,7 +31,7 @@ fn lease(options: &CallOptions) -> LeaseInner {
         next_renewal: next_renewal(now, &resolved.lease),
         granted_at: now,
         hand_offs: None,
-        place: crate::background::clock::BootInstant::NEVER,
+        place: None,
     };
     LeaseInner::new(grant, resolved.lease, Arc::new(context), Clock::Paused, telemetry)
 }
@@ -287,16 +287,16 @@ async fn request_timeout_leaves_time_for_second_renewal() {
     assert!(short.begin_renewal(late));
     short.apply_reply(late, 0, unknown());
     short.end_renewal();
-    assert_eq!(short.schedule_after_hand_off(late).1, late.plus(left / 8));
+    assert_eq!(short.renewal_after_hand_off(late), Some(late.plus(left / 8)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn lease_handed_off_during_renewal_is_renewed_at_once() {
     let lease = lease(&CallOptions::fail());
-    let planned = lease.schedule_after_hand_off(now()).1;
+    let planned = lease.renewal_after_hand_off(now()).unwrap();
     assert!(planned > now());
     assert!(lease.begin_renewal(planned));
-    assert_eq!(lease.schedule_after_hand_off(now()).1, now());
+    assert_eq!(lease.renewal_after_hand_off(now()), Some(now()));
 }
 
 #[tokio::test(start_paused = true)]
