@@ -7,6 +7,7 @@ use std::sync::Arc;
 use lock_runtime::Lease;
 use lock_runtime::jobs::Ticket;
 use lock_tests::traces::Traces;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::functions::Lock;
@@ -20,6 +21,9 @@ pub(crate) struct History {
     /// The number of calls whose future still exists, perhaps in the task of a shield.
     pub(crate) live_calls: usize,
     pub(crate) bodies: Vec<Body>,
+    /// What bodies have started, and may not await.
+    pub(crate) tasks: Vec<JoinHandle<()>>,
+    pub(crate) closures: Vec<Closure>,
     pub(crate) forced: Vec<ForcedRelease>,
     /// The replicas whose shutdown has begun.
     pub(crate) shut_down: BTreeSet<usize>,
@@ -112,6 +116,29 @@ pub(crate) struct Body {
     /// Whether a check has found that it must stop.
     pub(crate) is_known_lost: bool,
     pub(crate) compensation: Compensation,
+    pub(crate) commit: Commit,
+}
+
+/// What a body knows about the commit of its tied transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Commit {
+    NotSent,
+    Sent {
+        at: Instant,
+        /// Whether another holder's body had started by then.
+        is_superseded: bool,
+    },
+    Succeeded,
+    Failed,
+    /// The library has stopped the body without the outcome, although it had time to wait.
+    Withheld,
+}
+
+/// The work of a body in `spawn_blocking`.
+pub(crate) struct Closure {
+    /// The bodies around it at its start, from the innermost.
+    pub(crate) bodies: Vec<usize>,
+    pub(crate) is_running: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,7 @@ use std::thread;
 
 use lock_tests::{Backend, Proxy, on_each_server};
 
-use crate::history::{History, Outcome};
+use crate::history::{Commit, History, Outcome};
 use crate::program::Program;
 use crate::run::Setup;
 
@@ -40,7 +40,11 @@ fn programs_keep_promises_in_memory() {
 #[test]
 fn programs_keep_promises(backend: Backend) {
     let server = backend.start();
-    check(&Setup::Server(server.url()), 0..100, PROGRAMS_AT_ONCE);
+    let setup = match backend {
+        Backend::Redis => Setup::Server(server.url()),
+        Backend::Postgres => Setup::with_ties(server.url()),
+    };
+    check(&setup, 0..100, PROGRAMS_AT_ONCE);
 }
 
 #[on_each_server]
@@ -71,17 +75,24 @@ fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
         }
     });
 
-    let Summary { broken, outcomes } = summary.into_inner().unwrap();
-    println!("outcomes of the calls: {outcomes:?}");
+    let Summary {
+        broken,
+        outcomes,
+        commits,
+    } = summary.into_inner().unwrap();
+    println!("outcomes of the calls: {outcomes:?}; commits: {commits}");
     assert!(broken.is_empty(), "broken rules, with their seeds: {broken:?}");
     if chosen_seeds().is_none() {
         let expected = match setup {
             Setup::InMemory => &Outcome::COMMON[..],
             // The rare ones depend on timing here.
-            Setup::Server(_) => &[Outcome::Succeeded, Outcome::Queued, Outcome::Lost, Outcome::Deadlock],
+            _ => &[Outcome::Succeeded, Outcome::Queued, Outcome::Lost, Outcome::Deadlock],
         };
         for outcome in expected {
             assert!(outcomes.contains_key(outcome), "no call has ended as {outcome:?}");
+        }
+        if let Setup::ServerWithTies(_) = setup {
+            assert!(commits > 0, "no tied transaction has committed");
         }
     }
 }
@@ -91,6 +102,7 @@ struct Summary {
     /// For each broken rule, the seeds that have broken it.
     broken: BTreeMap<&'static str, Vec<u64>>,
     outcomes: BTreeMap<Outcome, u64>,
+    commits: u64,
 }
 
 impl Summary {
@@ -105,6 +117,11 @@ impl Summary {
         }
         for call in &history.calls {
             *self.outcomes.entry(call.outcome).or_default() += 1;
+        }
+        for body in &history.bodies {
+            if body.commit == Commit::Succeeded {
+                self.commits += 1;
+            }
         }
     }
 }

@@ -43,10 +43,56 @@ pub(crate) struct Node {
     /// When the caller gives up, and drops the call.
     pub(crate) timeout: Option<Duration>,
     pub(crate) work: Duration,
+    pub(crate) place: Place,
+    /// Only a run on PostgreSQL heeds this.
+    pub(crate) tie: Option<Tie>,
+    pub(crate) revocation: Option<Revocation>,
     pub(crate) nested: Vec<Arc<Node>>,
-    /// Whether the nested calls run side by side.
-    pub(crate) joins: bool,
+    pub(crate) order: Order,
     pub(crate) fails: bool,
+}
+
+/// Where a body does its work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Place {
+    Body,
+    /// In `spawn_blocking`.
+    AwaitedClosure,
+    /// In `spawn_blocking`, while the body goes on.
+    DetachedClosure,
+}
+
+/// A tied transaction. None is open during a nested call, which could wait for its connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tie {
+    pub(crate) span: TieSpan,
+    pub(crate) commit_time: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TieSpan {
+    BeforeWork,
+    AroundWork,
+    AtEnd,
+}
+
+/// A forced release while a body runs, which its lease notices at once. Most bodies have ended
+/// before a renewal would notice an [`Action::ForceRelease`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Revocation {
+    pub(crate) key: char,
+    /// From the start of the body.
+    pub(crate) after: Duration,
+}
+
+/// How a body awaits its nested calls.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Order {
+    Sequential,
+    /// Side by side. Whatever wakes one call polls all.
+    Joined,
+    /// Side by side. A call is polled only if it was woken.
+    Unordered,
 }
 
 /// Each program draws from a few functions and keys only, and leaves some features out. Its calls
@@ -58,8 +104,13 @@ struct Generator {
     depth: usize,
     /// Whether a nested call may ask first for its caller's key.
     repeats_keys: bool,
+    /// Whether the nested calls of a body differ only in their second key, as in a loop over items.
+    fans_out: bool,
     timeout_chance: f64,
     shield_chance: f64,
+    closure_chance: f64,
+    tie_chance: f64,
+    revocation_chance: f64,
 }
 
 impl Program {
@@ -68,13 +119,23 @@ impl Program {
         let mut functions: Vec<_> = (0..rng.usize(1..=4)).map(|_| rng.choice(FUNCTIONS).unwrap()).collect();
         // As in a service, the plain lock is the most common one.
         functions.extend(std::iter::repeat_n(&FUNCTIONS[0], rng.choice([0, 0, 1, 4]).unwrap()));
+        let repeats_keys = rng.u8(..3) == 0;
+        if repeats_keys {
+            // Any other function refuses a repeated key.
+            let reentrant: Vec<_> = FUNCTIONS.iter().filter(|function| function.has("reentrant")).collect();
+            functions.extend(std::iter::repeat_n(rng.choice(reentrant).unwrap(), rng.usize(0..=3)));
+        }
         let mut generator = Generator {
             functions,
             keys: ('a'..).take(rng.choice([2, 2, 3, 4]).unwrap()).collect(),
             depth: rng.choice([0, 1, 1, 1, 2]).unwrap(),
-            repeats_keys: rng.u8(..3) == 0,
+            repeats_keys,
+            fans_out: rng.u8(..3) == 0,
             timeout_chance: rng.choice([0.0, 0.0, 0.2, 0.5]).unwrap(),
             shield_chance: rng.choice([0.0, 0.2, 0.8]).unwrap(),
+            closure_chance: rng.choice([0.0, 0.0, 0.0, 0.4]).unwrap(),
+            tie_chance: rng.choice([0.0, 0.5, 0.5, 0.8]).unwrap(),
+            revocation_chance: rng.choice([0.0, 0.0, 0.3, 0.6]).unwrap(),
             rng: rng.fork(),
         };
         let replicas: Vec<_> = (0..rng.usize(2..=3)).map(|_| rng.usize(1..=3)).collect();
@@ -84,7 +145,9 @@ impl Program {
             let replica = number % replicas.len();
             let key = generator.keys[number % generator.keys.len()];
             let at = ms(rng.choice([0, 0, 100, 300]).unwrap() * (number / 2) as u64);
-            let action = Action::Call(generator.node(0, key));
+            let function = generator.function();
+            let keys = [key, generator.key_other_than(key)];
+            let action = Action::Call(generator.node(0, function, keys));
             steps.push(Step { at, replica, action });
         }
         for _ in 0..rng.usize(0..=2) {
@@ -96,19 +159,17 @@ impl Program {
 }
 
 impl Generator {
-    fn node(&mut self, depth: usize, key: char) -> Arc<Node> {
-        let others: Vec<_> = self.keys.iter().copied().filter(|other| *other != key).collect();
-        let keys = [key, *self.rng.choice(&others).unwrap()];
+    fn node(&mut self, depth: usize, function: &'static Function, keys: [char; 2]) -> Arc<Node> {
         let mut nested = Vec::new();
         if depth < self.depth {
-            for _ in 0..self.rng.choice([0, 1, 1, 1, 1, 2]).unwrap() {
-                let choices = if self.repeats_keys { &self.keys } else { &others };
-                let key = *self.rng.choice(choices).unwrap();
-                nested.push(self.node(depth + 1, key));
+            for (function, keys) in self.nested_calls(keys[0]) {
+                nested.push(self.node(depth + 1, function, keys));
             }
         }
+        let place = self.place();
+        let tie = self.tie();
+        let revocation = self.revocation(keys);
         let rng = &mut self.rng;
-        let function = *rng.choice(&self.functions).unwrap();
         Arc::new(Node {
             function,
             keys,
@@ -116,9 +177,79 @@ impl Generator {
             shield: (rng.f64() < self.shield_chance).then(|| ms(rng.choice([500, 30_000, 30_000]).unwrap())),
             timeout: (rng.f64() < self.timeout_chance).then(|| ms(rng.u64(0..15) * 100)),
             work: ms(rng.choice([0, 10, 100, 300, 1_500, 2_100]).unwrap()),
+            place,
+            tie,
+            revocation,
             nested,
-            joins: rng.bool(),
+            order: rng
+                .choice([Order::Sequential, Order::Joined, Order::Unordered])
+                .unwrap(),
             fails: rng.u8(..8) == 0,
+        })
+    }
+
+    fn nested_calls(&mut self, callers_key: char) -> Vec<(&'static Function, [char; 2])> {
+        let mut calls = Vec::new();
+        if self.fans_out {
+            let (function, [key, _]) = self.nested_call(callers_key);
+            for item in self.keys.iter().copied().cycle().filter(|item| *item != key).take(2) {
+                calls.push((function, [key, item]));
+            }
+        } else {
+            for _ in 0..self.rng.choice([0, 1, 1, 1, 1, 2]).unwrap() {
+                calls.push(self.nested_call(callers_key));
+            }
+        }
+        calls
+    }
+
+    fn nested_call(&mut self, callers_key: char) -> (&'static Function, [char; 2]) {
+        let function = self.function();
+        let key = if !self.repeats_keys {
+            self.key_other_than(callers_key)
+        } else if function.has("reentrant") && self.rng.bool() {
+            callers_key
+        } else {
+            *self.rng.choice(&self.keys).unwrap()
+        };
+        (function, [key, self.key_other_than(key)])
+    }
+
+    fn function(&mut self) -> &'static Function {
+        self.rng.choice(&self.functions).unwrap()
+    }
+
+    fn key_other_than(&mut self, key: char) -> char {
+        let others: Vec<_> = self.keys.iter().copied().filter(|other| *other != key).collect();
+        self.rng.choice(others).unwrap()
+    }
+
+    fn place(&mut self) -> Place {
+        if self.rng.f64() >= self.closure_chance {
+            return Place::Body;
+        }
+        let places = [Place::AwaitedClosure, Place::DetachedClosure];
+        self.rng.choice(places).unwrap()
+    }
+
+    fn tie(&mut self) -> Option<Tie> {
+        if self.rng.f64() >= self.tie_chance {
+            return None;
+        }
+        let spans = [TieSpan::BeforeWork, TieSpan::AroundWork, TieSpan::AtEnd];
+        Some(Tie {
+            span: self.rng.choice(spans).unwrap(),
+            commit_time: ms(self.rng.choice([0, 200, 500]).unwrap()),
+        })
+    }
+
+    fn revocation(&mut self, keys: [char; 2]) -> Option<Revocation> {
+        if self.rng.f64() >= self.revocation_chance {
+            return None;
+        }
+        Some(Revocation {
+            key: self.rng.choice(keys).unwrap(),
+            after: ms(self.rng.choice([50, 150, 400]).unwrap()),
         })
     }
 
@@ -168,8 +299,17 @@ impl Node {
         if let Some(timeout) = self.timeout {
             write!(f, ", dropped after {timeout:?}")?;
         }
-        if self.joins && self.nested.len() > 1 {
-            write!(f, ", joins")?;
+        if self.place != Place::Body {
+            write!(f, ", {:?}", self.place)?;
+        }
+        if let Some(tie) = self.tie {
+            write!(f, ", {tie:?}")?;
+        }
+        if let Some(revocation) = self.revocation {
+            write!(f, ", {revocation:?}")?;
+        }
+        if self.nested.len() > 1 {
+            write!(f, ", {:?}", self.order)?;
         }
         if self.fails {
             write!(f, ", fails")?;

@@ -66,7 +66,8 @@ impl History {
             let Some(theirs) = self.calls[call].lock(key) else {
                 continue;
             };
-            if self.is_holding(earlier) && !self.may_be_forced(call, key) {
+            let is_holding = self.is_holding(earlier) || self.is_held_by_closure(earlier);
+            if is_holding && !self.may_be_forced(call, key) {
                 holders += 1;
                 is_compatible &= theirs.capacity() == lock.capacity();
             }
@@ -84,9 +85,24 @@ impl History {
         }
     }
 
+    /// A loss that is visible now is also visible to the library in this poll.
+    pub(crate) fn call_is_polled(&mut self, call: usize) {
+        if let Some(body) = self.direct_body(call)
+            && self.must_stop(body)
+        {
+            self.bodies[body].is_known_lost = true;
+        }
+    }
+
     pub(crate) fn body_is_polled(&mut self, body: usize) {
+        let is_lost = if self.has_real_clock {
+            // The lease may have expired just after the library's check.
+            self.bodies[body].is_known_lost
+        } else {
+            self.must_stop(body)
+        };
         self.check(
-            self.has_real_clock || !self.must_stop(body),
+            !is_lost || self.may_await_commit(body),
             "no body is polled without its lease",
         );
     }
@@ -110,6 +126,9 @@ impl History {
         let is_lost = self.must_stop(body);
         let is_abandoned = self.is_abandoned(body);
         self.check(is_lost || is_abandoned, "no body is dropped without a cause");
+        if !is_abandoned {
+            self.loss_stops_body(body);
+        }
 
         let call = self.call_of(body);
         let is_cancelled = if call.node.shield.is_some() {

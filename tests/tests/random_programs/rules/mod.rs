@@ -4,11 +4,13 @@
 //! checks the rules of the event. Some rules are checked at intervals instead.
 
 mod bodies;
+pub(crate) mod closures;
 mod compensations;
 mod deadlocks;
 mod jobs;
 mod reentry;
 mod results;
+mod ties;
 
 use std::time::Duration;
 

@@ -4,20 +4,27 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use lock_tests::common::{current_lease, ms};
+use lock_tests::spawn;
 use tokio::time::sleep;
 
-use super::OnDrop;
 use super::replica::Replica;
+use super::{OnDrop, closures, ties};
 use crate::functions::{Error, Reply};
-use crate::history::{Body, BodyState, Compensation};
-use crate::program::Node;
+use crate::history::{Body, BodyState, Commit, Compensation};
+use crate::program::{Node, Order, Place, Revocation, TieSpan};
 
 /// Does what the call's [`Node`] says, and tells the history of each poll and of a drop.
 pub(crate) async fn body(replica: &Replica, call: usize) -> Result<Reply, Error> {
     let id = record_body(replica, call);
     let node = Arc::clone(&replica.history().calls[call].node);
+    if let Some(revocation) = node.revocation {
+        let task = spawn(revoke(replica.clone(), id, revocation));
+        replica.history().tasks.push(task);
+    }
     let mut work = pin!(work(replica, id, &node));
     // Declared after the work, so that the nested calls see how this body has ended.
     let _ends = OnDrop(|| {
@@ -56,30 +63,57 @@ fn record_body(replica: &Replica, call: usize) -> usize {
         state: BodyState::Running,
         is_known_lost: false,
         compensation: Compensation::NotStarted,
+        commit: Commit::NotSent,
     });
     history.body_starts(id);
     id
 }
 
+async fn revoke(replica: Replica, body: usize, revocation: Revocation) {
+    sleep(revocation.after).await;
+    if replica.history().bodies[body].state != BodyState::Running {
+        return;
+    }
+    replica.force_release(revocation.key).await;
+    let lease = replica.history().bodies[body].lease.clone();
+    let extended = lease.extend().await;
+    replica.history().note(format!("body {body} is renewed: {extended:?}"));
+}
+
 async fn work(replica: &Replica, body: usize, node: &Node) -> Result<Reply, Error> {
-    if !node.work.is_zero() {
-        sleep(node.work).await;
-    }
-    let mut calls = Vec::new();
-    for nested in &node.nested {
-        calls.push(replica.call(Arc::clone(nested), Some(body)));
-    }
-    if node.joins {
-        join_all(calls).await;
-    } else {
-        for call in calls {
-            call.await;
-        }
-    }
+    ties::run(replica, body, TieSpan::BeforeWork, async {}).await;
+    ties::run(replica, body, TieSpan::AroundWork, pass_time(replica, body, node)).await;
+    call_nested(replica, body, node).await;
+    ties::run(replica, body, TieSpan::AtEnd, async {}).await;
     if node.fails {
         Err(Error::Body)
     } else {
         Ok(Reply::Value(body))
+    }
+}
+
+async fn pass_time(replica: &Replica, body: usize, node: &Node) {
+    match node.place {
+        Place::Body if node.work.is_zero() => {}
+        Place::Body => sleep(node.work).await,
+        Place::AwaitedClosure => closures::start(replica, body, node.work).await.unwrap(),
+        Place::DetachedClosure => drop(closures::start(replica, body, node.work)),
+    }
+}
+
+async fn call_nested(replica: &Replica, body: usize, node: &Node) {
+    let mut calls = Vec::new();
+    for nested in &node.nested {
+        calls.push(replica.call(Arc::clone(nested), Some(body)));
+    }
+    match node.order {
+        Order::Sequential => {
+            for call in calls {
+                call.await;
+            }
+        }
+        Order::Joined => drop(join_all(calls).await),
+        Order::Unordered => FuturesUnordered::from_iter(calls).collect().await,
     }
 }
 

@@ -1,7 +1,9 @@
 //! Executes a program. All of its tasks share one thread, so the history has the true order.
 
 pub(crate) mod body;
+mod closures;
 pub(crate) mod replica;
+mod ties;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,7 +14,8 @@ use lock_runtime::{LockError, LockManager};
 use lock_tests::{Stopwatch, TIMEOUT, spawn};
 use tokio::time::{sleep, timeout};
 
-use self::replica::Replica;
+use self::replica::{Replica, Shared};
+use self::ties::Database;
 use crate::history::History;
 use crate::program::Program;
 use crate::rules::CHECK_INTERVAL;
@@ -31,6 +34,15 @@ pub(crate) enum Setup {
     /// With a paused clock.
     InMemory,
     Server(String),
+    /// A PostgreSQL server, on which bodies also tie transactions.
+    ServerWithTies(String),
+}
+
+impl Setup {
+    pub(crate) fn with_ties(url: String) -> Self {
+        Database::create_table(&url);
+        Self::ServerWithTies(url)
+    }
 }
 
 pub(crate) fn run(program: &Program, setup: &Setup) -> History {
@@ -44,6 +56,9 @@ pub(crate) fn run(program: &Program, setup: &Setup) -> History {
     // The library's jitter.
     fastrand::seed(program.seed);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
+    if let Setup::ServerWithTies(_) = setup {
+        runtime.enable_io();
+    }
     let runtime = runtime.enable_time().start_paused(!has_real_clock).build().unwrap();
     let ended = catch_unwind(AssertUnwindSafe(|| {
         let turn = has_real_clock.then(|| CONNECTING.lock());
@@ -60,7 +75,7 @@ pub(crate) fn run(program: &Program, setup: &Setup) -> History {
 async fn connect(program: &Program, setup: &Setup, history: &Arc<Mutex<History>>) -> Vec<Replica> {
     let url = match setup {
         Setup::InMemory => format!("memory://program-{}", program.seed),
-        Setup::Server(url) => url.clone(),
+        Setup::Server(url) | Setup::ServerWithTies(url) => url.clone(),
     };
     let builder = LockManager::builder()
         .url(url)
@@ -71,8 +86,17 @@ async fn connect(program: &Program, setup: &Setup, history: &Arc<Mutex<History>>
         let connect = async || builder.clone().owner(format!("replica-{index}")).connect().await;
         managers.push(when_available(connect).await);
     }
+    let database = match setup {
+        Setup::ServerWithTies(url) => Some(Database::new(url, program.seed)),
+        _ => None,
+    };
+    let shared = Arc::new(Shared {
+        history: Arc::clone(history),
+        database,
+        clock: tokio::sync::Mutex::new(()),
+    });
     (0..managers.len())
-        .map(|index| Replica::new(index, &managers, Arc::clone(history)))
+        .map(|index| Replica::new(index, &managers, Arc::clone(&shared)))
         .collect()
 }
 
@@ -113,16 +137,22 @@ async fn execute(program: &Program, replicas: &[Replica]) {
     let is_free = until_free(first).await;
     first.history().check(is_free, "no lock is left in the end");
     first.history().check_compensations();
+    if let Some(database) = &first.shared.database {
+        let committed = database.committed_bodies().await;
+        first.history().check_commits(&committed);
+    }
 
     join_all(replicas.iter().map(|replica| replica.shut_down(Duration::ZERO))).await;
-    for task in steps.into_iter().chain(workers) {
+    let tasks = std::mem::take(&mut first.history().tasks);
+    for task in steps.into_iter().chain(workers).chain(tasks) {
         task.await.unwrap();
     }
 }
 
-/// Returns true if no call and no job is left.
+/// Returns true if no call, no job and no task of a body is left.
 async fn is_idle(replica: &Replica) -> bool {
-    if replica.history().live_calls > 0 {
+    let has_tasks = replica.history().tasks.iter().any(|task| !task.is_finished());
+    if has_tasks || replica.history().live_calls > 0 {
         return false;
     }
     let events_before = replica.history().log.len();

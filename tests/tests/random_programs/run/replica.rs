@@ -1,5 +1,6 @@
 //! [`Replica`]: performs the steps of a program, and runs its jobs.
 
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
 
 use super::OnDrop;
+use super::ties::Database;
 use crate::functions::{Arguments, Error, Reply};
 use crate::history::{Call, ForcedRelease, History, Outcome, WorkerId};
 use crate::program::{Action, Node, Step};
@@ -26,23 +28,31 @@ pub(crate) struct Replica {
     /// `Some` in the value that a worker passes to its jobs.
     pub(super) worker: Option<WorkerId>,
     restart_worker: Arc<Notify>,
-    history: Arc<Mutex<History>>,
+    pub(super) shared: Arc<Shared>,
+}
+
+/// What the replicas of a program have in common.
+pub(super) struct Shared {
+    pub(super) history: Arc<Mutex<History>>,
+    pub(super) database: Option<Database>,
+    /// Held by the task that advances a paused clock.
+    pub(super) clock: tokio::sync::Mutex<()>,
 }
 
 impl Replica {
-    pub(super) fn new(index: usize, managers: &[LockManager], history: Arc<Mutex<History>>) -> Self {
+    pub(super) fn new(index: usize, managers: &[LockManager], shared: Arc<Shared>) -> Self {
         Self {
             index,
             own: managers[index].clone(),
             other: managers[(index + 1) % managers.len()].clone(),
             worker: None,
             restart_worker: Arc::default(),
-            history,
+            shared,
         }
     }
 
     pub(super) fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) async fn perform(self, step: Step) {
@@ -55,7 +65,7 @@ impl Replica {
         }
     }
 
-    async fn force_release(&self, key: char) {
+    pub(super) async fn force_release(&self, key: char) {
         let index = self.history().forced.len();
         self.history().forced.push(ForcedRelease {
             key: key.to_string(),
@@ -144,12 +154,16 @@ impl Replica {
         self.history().live_calls += 1;
         let _ends = OnDrop(|| self.history().live_calls -= 1);
         let [a, b] = node.keys;
-        let call = (node.function.call)(&self, Arguments { id, a, b });
+        let mut call = (node.function.call)(&self, Arguments { id, a, b });
         let result = if node.is_enqueued {
             let ticket = self.own.queue().enqueue(call).await;
             ticket.map(Reply::Queued).map_err(Error::from)
         } else {
-            call.await
+            poll_fn(|context| {
+                self.history().call_is_polled(id);
+                call.as_mut().poll(context)
+            })
+            .await
         };
         let mut history = self.history();
         let shown = result.as_ref().map_err(Error::to_string);
