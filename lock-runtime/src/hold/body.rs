@@ -152,7 +152,14 @@ impl Body {
     ) -> impl Future<Output = Result<F::Output, LockError>> {
         poll_fn(move |context| {
             let mut output = Poll::Pending;
-            let future = poll_fn(|context| future.as_mut().poll(context).map(|it| output = Poll::Ready(it)));
+            let future = poll_fn(|context| {
+                output = future.as_mut().poll(context);
+                if output.is_ready() {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            });
             ready!(self.poll(pin!(future), context));
             match self.lost_error() {
                 Some(error) => Poll::Ready(Err(error)),
@@ -364,8 +371,11 @@ impl Body {
 
     /// Returns the result that the body had committed before a loss stopped it.
     pub(crate) fn committed_result(&self) -> Option<crate::once::record::CachedValue> {
-        self.loss()?;
-        self.lease()?.pending_result()?.0.inner().committed_result()
+        let BodyState::Lost(_) = self.state else {
+            return None;
+        };
+        let (lease, _) = self.lease()?.pending_result()?;
+        lease.inner().committed_result()
     }
 }
 
@@ -405,7 +415,7 @@ impl Loss {
     /// Returns the loss of the topmost lease that is lost.
     fn find(hold: &Hold) -> Option<Self> {
         for (index, lease) in hold.leases().enumerate() {
-            if let Some(reason) = lease.show().loss() {
+            if let Some(reason) = lease.notice_validity().loss() {
                 return Some(Self::new(index, lease, reason));
             }
         }

@@ -59,18 +59,21 @@ impl Lease {
     /// [`LockError::Lost`] if the lease was lost or released, or if its leader, schedule or worker
     /// has stopped.
     pub fn ensure_held(&self) -> Result<(), LockError> {
-        self.parts().iter().try_for_each(Self::check)?;
+        for part in self.parts() {
+            part.check()?;
+        }
         let is_further_in = |hold: &&Hold| !hold.handles.iter().any(|handle| handle.lease().is(self));
         with_holds(|holds| {
-            holds.skip_while(is_further_in).try_for_each(|hold| {
-                let stops_body = |handle: &&LeaseHandle| {
-                    hold.drops_body_when_lost() || handle.inner().snapshot().stop != Stop::NotRequested
-                };
-                hold.handles
-                    .iter()
-                    .filter(stops_body)
-                    .try_for_each(|handle| handle.lease().check())
-            })
+            for hold in holds.skip_while(is_further_in) {
+                for handle in &hold.handles {
+                    let stops_body =
+                        hold.drops_body_when_lost() || handle.inner().snapshot().stop != Stop::NotRequested;
+                    if stops_body {
+                        handle.lease().check()?;
+                    }
+                }
+            }
+            Ok(())
         })
     }
 }

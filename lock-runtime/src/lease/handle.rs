@@ -56,7 +56,7 @@ impl AnyActiveLeases for ActiveLeases {
     }
 
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
-        release::start_storing(self, lease)
+        release::store_result_keeping_lock(self, lease)
     }
 
     fn background(&self) -> &Arc<BackgroundRuntime> {

@@ -319,12 +319,12 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.inners().all(|lease| lease.show() == Validity::Held)
+        self.inners().all(|lease| lease.notice_validity() == Validity::Held)
     }
 
     /// Checks one part.
     pub(crate) fn check(&self) -> Result<(), LockError> {
-        let reason = match self.inner().show() {
+        let reason = match self.inner().notice_validity() {
             Validity::Held => return Ok(()),
             Validity::Lost(reason) => reason,
             Validity::Ended => LostReason::Missing,
@@ -451,7 +451,7 @@ impl Lease {
             let lost = self.next_end();
             // Create the `lost` future before this check, because the future only sees losses that
             // happen after its creation.
-            if let Some(reason) = self.inners().find_map(|lease| lease.show().loss()) {
+            if let Some(reason) = self.inners().find_map(|lease| lease.notice_validity().loss()) {
                 return reason;
             }
             lost.await;

@@ -116,9 +116,14 @@ impl ActiveLeases {
             && !self.context.is_closed_to(Caller::Outside)
             && !ending.is_tied
             && !self.timer.may_be_lost(lease);
-        let pending = match &lease.hand_offs {
-            Some(budget) if may_hand_off && self.waiters.hand_off(lease, budget) => PendingRelease::handed_off(),
-            _ => start(self, lease, ending, until),
+        let is_handed_off = match &lease.hand_offs {
+            Some(budget) => may_hand_off && self.waiters.hand_off(lease, budget),
+            None => false,
+        };
+        let pending = if is_handed_off {
+            PendingRelease::handed_off()
+        } else {
+            start_on_server(self, lease, ending, until)
         };
         if lease.is_released() {
             self.timer.remove(lease);
@@ -133,7 +138,12 @@ impl ActiveLeases {
 
 /// Starts the release of a lease after its last handle has ended, and caches its result if it has
 /// one.
-fn start(leases: &Arc<ActiveLeases>, lease: &Arc<LeaseInner>, ending: Ending, until: Until) -> PendingRelease {
+fn start_on_server(
+    leases: &Arc<ActiveLeases>,
+    lease: &Arc<LeaseInner>,
+    ending: Ending,
+    until: Until,
+) -> PendingRelease {
     let has_waiters = leases.context.capabilities.is_in_process || leases.waiters.has_queue_for(&lease.claim.keys);
     let begin = if has_waiters { Begin::InOrder } else { Begin::Here };
     #[cfg(feature = "once")]
@@ -152,10 +162,10 @@ fn start(leases: &Arc<ActiveLeases>, lease: &Arc<LeaseInner>, ending: Ending, un
         let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
         async move {
             let _in_flight = in_flight;
-            release(&leases, &lease, ending, begin, &written).await
+            send_release(&leases, &lease, ending, begin, &written).await
         }
     };
-    let task = start_for(leases, keys, begin, request);
+    let task = start_tracked(leases, keys, begin, request);
     PendingRelease { task, written }
 }
 
@@ -169,18 +179,18 @@ pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
             drop(release_each(&leases, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, &[]).await);
         }
     };
-    drop(start_for(leases, &keys, Begin::InOrder, release));
+    drop(start_tracked(leases, &keys, Begin::InOrder, release));
 }
 
 /// Counts a cancelled acquire as a release until it has `ended`. It begins its cleanup only when
 /// the background thread polls it, and a later call could overtake that.
 pub(crate) fn after_cancelled(leases: &ActiveLeases, keys: &Keys, ended: impl Future<Output = ()> + Send + 'static) {
-    drop(start_for(leases, keys, Begin::InOrder, ended));
+    drop(start_tracked(leases, keys, Begin::InOrder, ended));
 }
 
 /// Starts `release`, and registers it so that later calls for `keys` know of it. This thread
 /// waits for it at exit, because the background thread dies with the process.
-fn start_for<T: Send + 'static>(
+fn start_tracked<T: Send + 'static>(
     leases: &ActiveLeases,
     keys: &Keys,
     begin: Begin,
@@ -215,7 +225,7 @@ fn start_with_result(
     let keys = &lease.claim.keys;
     let owned_leases = Arc::clone(leases);
     let lease = Arc::clone(lease);
-    Some(start_for(leases, keys, begin, async move {
+    Some(start_tracked(leases, keys, begin, async move {
         // A release with a result names no successor, because most waiters only need the result. A
         // waiter without `once` gets its position from its own request.
         drop(owned_leases.waiters.wake(&lease.claim, lease.clock.now()));
@@ -283,7 +293,7 @@ impl Drop for Storing {
 /// Caches the body's result without releasing the lease, because a re-entrant guard or a blocking
 /// closure still holds it, or a shutdown has released it. Returns `None` if there is no result.
 #[cfg(feature = "once")]
-pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
+pub(super) fn store_result_keeping_lock(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
     if leases.background.is_stopped() {
         lease.report_not_cached("the manager was shut down before the body returned");
@@ -292,7 +302,7 @@ pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> O
     let keys = &lease.claim.keys;
     let lease = Arc::clone(lease);
     let background = Arc::clone(&leases.background);
-    let task = start_for(leases, keys, Begin::Here, async move {
+    let task = start_tracked(leases, keys, Begin::Here, async move {
         let is_stored = store_result(&lease, &result, Afterwards::KeepLock, &background).await;
         // The release must not store the result again: it may have been deleted by then.
         if is_stored && let Some(pending) = lease.result.get() {
@@ -304,7 +314,7 @@ pub(super) fn start_storing(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> O
 }
 
 #[cfg(not(feature = "once"))]
-pub(super) fn start_storing(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingRelease> {
+pub(super) fn store_result_keeping_lock(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingRelease> {
     None
 }
 
@@ -325,13 +335,14 @@ async fn store_result(
     background: &Arc<crate::background::runtime::BackgroundRuntime>,
 ) -> bool {
     use crate::backend::{REPLY_TIMEOUT, StoreResult, retry_transient};
+    use crate::background::runtime::{Deadline, Elapsed};
 
     let claim = &lease.claim;
     let ttl = lease.options.ttl;
     let Some(results) = &lease.context.capabilities.results else {
         return false;
     };
-    let deadline = crate::background::runtime::Deadline::after(background, ttl);
+    let deadline = Deadline::after(background, ttl);
     let store = |timeout| {
         let release = match afterwards {
             Afterwards::Release => Some(lease.after_release()),
@@ -350,13 +361,13 @@ async fn store_result(
     let retries = retry_transient(&deadline, || store(deadline.left().min(REPLY_TIMEOUT)));
     // A write without a reply may be lost, so it is repeated. It may also be slow, as the next
     // would be, so it is still awaited.
-    let mut first = store(ttl);
-    let stored = match deadline.within(REPLY_TIMEOUT).limit(&mut first).await {
+    let mut first_write = store(ttl);
+    let stored = match deadline.within(REPLY_TIMEOUT).limit(&mut first_write).await {
         Ok(Err(failure)) if !failure.kind.is_final() && !deadline.left().is_zero() => retries.await,
         Ok(reply) => reply,
-        Err(_) => tokio::select! {
+        Err(Elapsed) => tokio::select! {
             biased;
-            Ok(is_first) = first => Ok(is_first),
+            Ok(is_first_result) = first_write => Ok(is_first_result),
             stored = retries => stored,
         },
     };
@@ -372,7 +383,7 @@ async fn store_result(
     stored.is_ok()
 }
 
-async fn release(
+async fn send_release(
     leases: &ActiveLeases,
     lease: &Arc<LeaseInner>,
     Ending { lost, held_for, .. }: Ending,

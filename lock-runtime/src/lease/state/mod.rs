@@ -163,7 +163,7 @@ impl LeaseInner {
             hand_offs: grant.hand_offs,
             place: grant.place,
             metrics: options.metrics.granted(),
-            first_release: options.hold_at_least.map(|_| CancellationToken::new()),
+            first_release: options.hold_at_least.is_some().then(CancellationToken::new),
             options,
             context,
             clock,
@@ -402,7 +402,7 @@ impl LeaseInner {
     }
 
     /// Returns the validity for code that will act on it. A stop counts as noticed from then on.
-    pub(crate) fn show(&self) -> Validity {
+    pub(crate) fn notice_validity(&self) -> Validity {
         let mut state = self.state.lock();
         if state.stop == Stop::Requested {
             state.stop = Stop::Noticed;

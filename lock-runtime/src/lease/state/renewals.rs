@@ -101,7 +101,11 @@ impl LeaseInner {
 
     /// Marks the renewal as finished. If no reply has planned the next one, it is due at once.
     pub(crate) fn end_renewal(&self) {
-        let without_reply = self.options.renew_every.map(|_| self.clock.now());
+        let without_reply = if self.options.renew_every.is_some() {
+            Some(self.clock.now())
+        } else {
+            None
+        };
         let mut state = self.state.lock();
         if let Renewal::InFlight { next } = state.renewal {
             state.renewal = Renewal::planned_for(next.or(without_reply));

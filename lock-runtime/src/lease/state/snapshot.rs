@@ -26,7 +26,7 @@ pub(crate) enum Validity {
 /// ends. The lease stays valid and is renewed, but looks lost to the application.
 ///
 /// ```text
-/// NotRequested ── stop ──► Requested ── show ──► Noticed
+/// NotRequested ── stop ──► Requested ── notice_validity ──► Noticed
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stop {

@@ -127,7 +127,7 @@ impl Dispatcher {
         for purpose in Purpose::BY_URGENCY {
             let entry = &mut self.entries[purpose];
             if entry.session.is_none() {
-                entry.may_lack_locks = true;
+                entry.may_be_another_server = true;
             }
         }
     }
@@ -290,8 +290,8 @@ impl Dispatcher {
         // This makes the manager renew all leases. If it were done at the login, a failing renewal
         // would cause a login and another renewal, in a tight loop.
         let entry = &mut self.entries[owner];
-        if entry.may_lack_locks {
-            entry.may_lack_locks = false;
+        if entry.may_be_another_server {
+            entry.may_be_another_server = false;
             self.connector.data_loss_epoch.send_modify(|count| *count += 1);
         }
     }

@@ -20,7 +20,7 @@ pub(super) struct Entry {
     pub(super) recovery: Option<Recovery>,
     /// True if `session`, or the next one, may lead to another server than a session that was
     /// closed. Its first successful statement resets this.
-    pub(super) may_lack_locks: bool,
+    pub(super) may_be_another_server: bool,
 }
 
 impl Entry {

@@ -73,7 +73,7 @@ pub(super) fn route(sender: Purpose, pool: &ByPurpose<Summary>) -> Option<Route>
 
 /// Returns true for a batch of job requests that may have locks or renewals behind it. The server
 /// must not let it wait long for the job queue.
-pub(super) fn must_wait_briefly(kind: Kind, sender: Purpose, route: Route) -> bool {
+pub(super) fn needs_short_lock_timeout(kind: Kind, sender: Purpose, route: Route) -> bool {
     let is_alone_with_jobs = sender == Jobs && route == Route::Own;
     Purpose::of(kind) == Jobs && !is_alone_with_jobs
 }
@@ -274,7 +274,7 @@ mod tests {
             (Kind::Renewal,   Renewals, Route::Shared(Locks), false),
         ];
         for (kind, sender, route, expected) in table {
-            assert_eq!(must_wait_briefly(kind, sender, route), expected, "{kind:?} {sender:?} {route:?}");
+            assert_eq!(needs_short_lock_timeout(kind, sender, route), expected, "{kind:?} {sender:?} {route:?}");
         }
     }
 

@@ -208,7 +208,7 @@ impl Session {
             encoded.push(std::mem::take(&mut queued.request));
         }
         let mut batch = Batch::new(encoded);
-        if rules::must_wait_briefly(kind, sender, route) {
+        if rules::needs_short_lock_timeout(kind, sender, route) {
             batch.mark_shared();
         }
         let connection = Arc::clone(&self.connection);
