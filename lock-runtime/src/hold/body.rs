@@ -1,17 +1,20 @@
 //! [`Body`]: polls a body while all leases of its call are valid.
 //!
 //! ```text
-//! Starting ──► Running ──── the body returns ─────────────────────────────────► Finished
-//!                 │                                                                ▲
-//!                 │ a lease is lost                  a commit has succeeded, and   │
-//!                 ▼                                  one last poll ends the body   │
-//!              Stopping ─── its commits have ended, ───────────────────────────────┤
-//!                           or 5 s have passed                         otherwise   ▼
-//!                                                                                 Lost
+//! Starting ──► Running
+//!
+//! Running ───┬─ the body returns ──────────────────────────────────────────► Finished
+//!            ├─ it has blocked its thread, and returns after a loss ───────► Lost
+//!            └─ a lease is lost or stopped ────────────────────────────────► Stopping
+//!
+//! Stopping waits until the call's commits have ended, for at most 5 s. Then:
+//!            ┌─ a commit has succeeded, and one last poll ends the body ───► Finished
+//!            └─ otherwise ─────────────────────────────────────────────────► Lost
 //! ```
 //!
-//! A body that has blocked its thread can return after a loss. It is then `Lost` too, unless a
-//! commit has succeeded meanwhile. With [`OnLost::Continue`], a body only goes to `Finished`.
+//! A body that returns after a loss is `Finished` if a commit has succeeded meanwhile. With
+//! [`OnLost::Continue`], a body only goes to `Finished`. A call can be dropped in any state, which
+//! releases its locks in the background.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -75,7 +78,7 @@ enum BodyState {
     Lost(Loss),
 }
 
-/// The first lease that the call has lost.
+/// A lost lease of the call.
 #[derive(Clone, Copy)]
 struct Loss {
     /// The position of the lease in the hold.

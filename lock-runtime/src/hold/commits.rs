@@ -2,7 +2,8 @@
 //!
 //! A tied transaction commits only if the lease has no successor, so its success stands even if the
 //! lease is lost meanwhile. The body must learn of it, or the call would report a loss and its
-//! caller would repeat the work. No other body may be polled for that, even if it shares the lease.
+//! caller would repeat the work. So must each enclosing call that shares a lease with it. No other
+//! body is polled for that commit, not even a sibling that shares the lease.
 
 #[cfg(feature = "__sqlx")]
 use std::sync::Arc;

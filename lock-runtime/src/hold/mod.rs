@@ -209,6 +209,7 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
+        // A `Vec` would drop the top lease first.
         while self.handles.pop().is_some() {}
     }
 }

@@ -1,4 +1,6 @@
-//! Releases a lease. The backend retries a failed release.
+//! Ends a lease in one of three ways: a hand-off to the next waiter of this process, a release on
+//! the server, or a release that also stores the body's result. Also releases the claims of calls
+//! that have given up. The backend retries a release that fails.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,7 +14,10 @@
 //!
 //! In any state, the next tick takes its place as soon as it passes, but a run keeps the lock until
 //! it ends. An operator's retry applies in every state but done. A run that a shutdown stops is a
-//! failure that uses no attempt.
+//! failure that uses no attempt. An interrupted run backs off even if it was the last attempt.
+//!
+//! A replica has no current tick while its schedule waits for the first one, while a later tick of
+//! another schedule has the attempts, or while the last success is in the future. See [`Reason`].
 //!
 //! The records do not show whether a run is still going on or was interrupted. So a replica asks
 //! for the lock also while the tick is running, and if it gets the lock, the run is over.

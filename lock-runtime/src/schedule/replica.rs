@@ -18,8 +18,12 @@
 //!  └─────┴──────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! If the server is unavailable, the replica backs off and starts again from the top. A shutdown
-//! ends the loop at once, except in the last row.
+//! After [`MAX_POLLING`], "acquire the lock" waits in the lock's queue instead. Recording an
+//! interrupted attempt counts as a run that has failed, and so does a run that was stopped.
+//!
+//! If the server is unavailable, the replica backs off and starts again from the top. It also
+//! starts again if the lease is lost before the start is recorded. Any other error ends the loop.
+//! A shutdown does so at once, except in the last row.
 
 use std::error::Error;
 use std::future::Future;
@@ -74,7 +78,7 @@ pub(super) struct Replica {
 enum Acquiring {
     /// It asks at once, and starts to poll.
     AtOnce,
-    /// It lets other replicas try first, because the job has failed, and may fail only here.
+    /// It lets other replicas try first, because the cause of a failure may be local to this one.
     AfterOthers,
     /// It has been refused since this time. After [`MAX_POLLING`], it joins the wait queue.
     Polling { since: BootInstant },

@@ -1,28 +1,24 @@
 //! [`AcquireCall`]: one call that wants a lease, and the [`State`]s that it passes through.
 //!
 //! ```text
-//!           begin
-//!             ▼
-//!        ┌──────────┐  hand-off
-//! ┌─────►│          ├───────────────────────────────────────────────────────┐
-//! │      │ Checking │  not due           ┌──────────┐                       │
-//! │      │          ├───────────────────►│          │ notification with     │
-//! │      │          │◄───────────────────┤ Sleeping │ a usable grant        │
-//! │      └────┬─────┘  timer, or change  │          ├───────────────────┐   │
-//! │           │ due, woken,              └────┬─────┘                   │   │
-//! │           ▼ or last attempt               │ any other               ▼   ▼
-//! │      ┌──────────┐                         │ notification         ┌─────────┐
-//! │      │          │◄────────────────────────┘                      │         │
-//! │      │  Asking  │  grant, or hand-off                            │ Granted │
-//! │      │          ├───────────────────────────────────────────────►│         │
-//! │      │          │  cached result       ┌──────┐  usable          │         │
-//! │      │          ├─────────────────────►│ Done │◄─────────────────┤         │
-//! │      └─┬──────┬─┘                      └──────┘                  └────┬────┘
-//! │        ▼      ▼                                                       ▼ not usable
-//! │ ┌─────────┐ ┌────────┐                                             ┌──────┐
-//! │ │ Refused │ │ Failed │                                             │ Late │
-//! │ └────┬────┘ └───┬────┘                                             └──┬───┘
-//! └──────┴──────────┴─────────────────────────────────────────────────────┘
+//! begin ──► Checking
+//!
+//! Checking ──┬─ no request is due ──────────────────────────► Sleeping
+//!            ├─ one is due, or the call was woken ──────────► Asking
+//!            ├─ the deadline has passed: a last attempt ────► Asking
+//!            └─ a hand-off has arrived ─────────────────────► Granted
+//!
+//! Sleeping ──┬─ its timer, or a change of its queue ────────► Checking
+//!            ├─ a notification with a usable grant ─────────► Granted
+//!            └─ any other notification ─────────────────────► Asking
+//!
+//! Asking ────┬─ a grant, or a hand-off ─────────────────────► Granted
+//!            ├─ a cached result ────────────────────────────► Done
+//!            ├─ the lock is held ───────────────────────────► Refused ──► Checking
+//!            └─ an error, or no reply ──────────────────────► Failed ───► Checking
+//!
+//! Granted ───┬─ enough of the ttl is left ──────────────────► Done
+//!            └─ too little is left ─────────────────────────► Late ─────► Checking, at the back
 //! ```
 //!
 //! An uncontended call goes from `Checking` through `Asking` and `Granted` to `Done`. A call can
@@ -30,9 +26,10 @@
 //!
 //! | in | if |
 //! | --- | --- |
+//! | `begin` | it does not wait, and the circuit breaker is open |
 //! | `Checking` | its deadline has passed, and its queue has recently seen a holder |
 //! | `Sleeping` | it is part of a deadlock |
-//! | `Refused` | it does not wait, or its deadline has passed |
+//! | `Refused` | its wait is over; but it outwaits a release of its own manager for a while |
 //! | `Failed`, `Late` | the failure is permanent, or [`TimeLimits`] allows no retry |
 //! | any state | the manager shuts down, or its background thread has stopped |
 //!
@@ -41,9 +38,9 @@
 //! when it is `Failed` or `Late`, or `Refused` and not first in its queue. Only a call with a
 //! position gets notifications. On a server without wait queues, a position is only a subscription.
 //!
-//! Each state has a *step*, which returns the next state. A step takes the queues' mutex at most
-//! once, so it sees one consistent picture. Only `Asking` takes it twice: before its request, and
-//! after the reply.
+//! Each state has a *step*, which returns the next state. A step makes each decision under one lock
+//! of the queues' mutex, so it sees one consistent picture. `Asking` makes two: before its request,
+//! and after the reply.
 
 mod asking;
 mod checking;

@@ -9,11 +9,12 @@
 //!            Lost ────────────────────► Released(Some(loss))
 //! ```
 //!
-//! No other event changes the phase, so the first loss is final. A lost lease is still released,
-//! which changes nothing on the server if the key has another holder.
+//! No other event changes the phase, so the first recorded loss is final. A lost lease is still
+//! released, which changes nothing on the server if the key has another holder.
 //!
 //! Time is a cause of `lose` too: the deadline passes, or `max_hold` ends. Readers see that at
-//! once, through [`Lifecycle::phase_at`], even if the renewal task has not recorded it yet.
+//! once, through [`Lifecycle::phase_at`], even if the renewal task has not recorded it yet. If
+//! the body has returned in time and its release comes first, that loss is never recorded.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ pub(super) enum Phase {
     /// that no other call runs the body meanwhile.
     #[cfg(feature = "once")]
     Storing,
-    /// The release has started, and needs no renewals.
+    /// The release has started, and needs no renewals. If it has a result to store, it goes on to
+    /// `Storing` at once, and comes back afterwards.
     Released(Option<Loss>),
 }
 

@@ -97,8 +97,8 @@ struct State {
     /// Counts this lease as failing in the outage log, from a failed renewal until the next
     /// successful one.
     failing: Option<Box<FailureGuard>>,
-    /// When the last body under the lease returned. A later expiry is no loss, because the work is
-    /// done.
+    /// When the last body under the lease returned. The release does not count a later expiry as a
+    /// loss, because the work is done.
     finished_at: Option<BootInstant>,
     /// The number of ties whose transaction may still commit.
     ties: u32,

@@ -58,7 +58,8 @@ enum Applied {
 }
 
 impl LeaseInner {
-    /// Returns the time at which the renewal task must next look at this lease.
+    /// Returns the time at which the renewal task must next look at this lease. That is never if
+    /// the lease is no longer renewed.
     pub(crate) fn next_event(&self) -> BootInstant {
         let state = self.state.lock();
         if !state.lifecycle.recorded_phase().is_renewed() {
@@ -126,6 +127,7 @@ impl LeaseInner {
         if let Some((timer, key)) = self.timer.get()
             && let Some(timer) = timer.upgrade()
         {
+            // Lazily, so that the time is read under the timer's mutex and cannot be stale.
             timer.update(std::iter::once_with(|| (*key, self.next_event())));
         }
         replies

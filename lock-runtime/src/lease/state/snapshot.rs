@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::lifecycle::Phase;
 use crate::error::LostReason;
 
-/// The state of a lease at one moment. It is the only answer to "is it lost?".
+/// The state of a lease at one moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Snapshot {
     pub(crate) validity: Validity,

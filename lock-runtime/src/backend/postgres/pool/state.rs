@@ -2,20 +2,20 @@
 //! clock, so it is computed and not stored.
 //!
 //! ```text
-//!          login          no reply for a while          a timeout, or a lender is found
-//! Missing ───────► Ready ──────────────────────► Silent ───────────────────────────────► Abandoned
-//!    ▲             │  ▲                            │                                         │
-//!    │             │  └────────── any reply ───────┴─────────────────────────────────────────┘
-//!    │             │ the connection breaks, or an error that a login may cure
-//!    │             ▼
-//!    └───────── Closing
-//!     no request waits any more
+//! Missing       ── a login succeeds ─────────────────────────────────► Ready
+//! Ready         ── no reply for a while ─────────────────────────────► Silent
+//! Silent        ── its requests time out, or go to another session ──► Abandoned
+//! Silent,
+//! Abandoned     ── a reply, or a new session replaces it ────────────► Ready
+//! Abandoned     ── no reply for `rules::MAX_SILENCE` ────────────────► Missing
+//! any session   ── an error that a login may cure ───────────────────► Closing, or Missing
+//! Closing       ── no request waits any more ────────────────────────► Missing
 //! ```
 //!
-//! A silent or abandoned session is closed when a new one has answered, which takes its place.
-//! Without that, an abandoned one is closed after `rules::MAX_SILENCE`. A closing session can
-//! become silent too, but never ready again. `rules::after_failure` says which errors close a
-//! session, and which of them do not wait for its other statements.
+//! `rules::after_failure` says which errors close a session, and which of them do so without
+//! waiting for its other statements. A closing session that hangs counts as silent, but is never
+//! ready again. A new session replaces a silent one only if the server is not running that one's
+//! statements, or if they have timed out (`recovery.rs`).
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
@@ -32,8 +32,8 @@ pub(super) enum State {
 }
 
 impl State {
-    /// A closing session is replaced only when it is gone, because its replacement would end it
-    /// before its statements have finished.
+    /// A closing session that still answers is replaced only when it is gone, because its
+    /// replacement would end it before its statements have finished.
     pub(super) fn needs_replacement(self) -> bool {
         match self {
             Self::Missing | Self::Silent | Self::Abandoned => true,
