@@ -49,13 +49,12 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Body {
     hold: Hold,
     state: BodyState,
-    /// How many successful commits the body has had the chance to see.
-    commits_seen: u64,
     compensation: Option<Box<Compensation>>,
     /// Keeps an enclosing `shield` running until the call has ended, with its compensation.
     _shield: Option<ShieldToken>,
 }
 
+/// Its variants are small, because this is part of the future of every annotated function.
 enum BodyState {
     /// The leases were just checked, so the first poll need not do that.
     Starting,
@@ -63,11 +62,8 @@ enum BodyState {
         /// A lease stores only its owner's waker, so this future watches the re-entered ones.
         next_end: Option<BoxFuture<'static, ()>>,
     },
-    /// The body is neither polled nor dropped until `commits` has ended.
-    Stopping {
-        loss: Loss,
-        commits: OptionFuture<BoxFuture<'static, ()>>,
-    },
+    /// The body is neither polled nor dropped until this future has waited for its commits.
+    Stopping(BoxFuture<'static, Loss>),
     /// The body has returned, and its output stands.
     Finished {
         /// The leases that it has finished without, although no commit excused that. Only
@@ -75,7 +71,7 @@ enum BodyState {
         #[cfg_attr(not(feature = "once"), expect(dead_code, reason = "only a result needs its lease"))]
         lost: Vec<Loss>,
     },
-    Lost(Loss),
+    Lost(Box<Loss>),
 }
 
 /// A lost lease of the call.
@@ -134,7 +130,6 @@ impl Body {
         let shield_token = if is_protected { shield_token() } else { None };
         hold.stage = Stage::Body { on_lost, shield };
         Ok(Self {
-            commits_seen: 0,
             hold,
             state: BodyState::Starting,
             compensation,
@@ -183,9 +178,8 @@ impl Body {
                     Some(stopping) => stopping,
                     None => ready!(self.poll_with_locks(future.as_mut(), context)),
                 },
-                BodyState::Stopping { loss, commits } => {
-                    ready!(commits.poll_unpin(context));
-                    let loss = *loss;
+                BodyState::Stopping(commits) => {
+                    let loss = ready!(commits.poll_unpin(context));
                     self.poll_after_loss(loss, future.as_mut(), context)
                 }
                 BodyState::Finished { .. } => {
@@ -204,13 +198,15 @@ impl Body {
 
     /// Polls the body. Returns the next state, or `Pending` if the body is still running.
     fn poll_with_locks(&mut self, future: AnyBody<'_>, context: &mut Context<'_>) -> Poll<BodyState> {
-        let commits = self.commits();
+        let before = self.commits();
         if self.hold.enter(0, || future.poll(context)).is_ready() {
             return Poll::Ready(self.finish());
         }
         // A success may not have reached the body while its commit still counted as running.
-        if commits.running == 0 {
-            self.commits_seen = commits.successes;
+        if before.running == 0
+            && let Some(commits) = self.hold.commits.get()
+        {
+            commits.mark_seen(before.successes);
         }
         self.register(context);
         // Check again, because a loss that happened before `register` has not woken this task.
@@ -224,18 +220,18 @@ impl Body {
         }
         let loss = Loss::find(&self.hold)?;
         let commits = self.wait_for_commits(loss);
-        Some(BodyState::Stopping { loss, commits })
+        Some(BodyState::Stopping(commits.map(move |_| loss).boxed()))
     }
 
     /// Polls the body once more if a commit has succeeded, and returns its final state.
     fn poll_after_loss(&mut self, loss: Loss, future: AnyBody<'_>, context: &mut Context<'_>) -> BodyState {
         if !self.has_new_commit() {
-            return BodyState::Lost(loss);
+            return BodyState::Lost(Box::new(loss));
         }
         // A sibling that has used up tokio's budget must not make the last poll yield.
         match self.hold.enter(0, || pin!(unconstrained(future)).poll(context)) {
             Poll::Ready(()) => BodyState::Finished { lost: Vec::new() },
-            Poll::Pending => BodyState::Lost(loss),
+            Poll::Pending => BodyState::Lost(Box::new(loss)),
         }
     }
 
@@ -252,7 +248,7 @@ impl Body {
             lost.clear();
         }
         match lost.first() {
-            Some(loss) if self.hold.drops_body_when_lost() => BodyState::Lost(*loss),
+            Some(loss) if self.hold.drops_body_when_lost() => BodyState::Lost(Box::new(*loss)),
             _ => BodyState::Finished { lost },
         }
     }
@@ -294,7 +290,8 @@ impl Body {
     /// Returns true if a tied transaction has committed since the last poll that left the body
     /// pending.
     fn has_new_commit(&self) -> bool {
-        self.commits().successes > self.commits_seen
+        let commits = self.commits();
+        commits.successes > commits.seen
     }
 
     /// Returns a future that waits for the running commits, if there are any. After a timeout, they
@@ -337,8 +334,8 @@ impl Body {
     }
 
     fn loss(&self) -> Option<Loss> {
-        match self.state {
-            BodyState::Lost(loss) => Some(loss),
+        match &self.state {
+            BodyState::Lost(loss) => Some(**loss),
             _ => None,
         }
     }
@@ -387,7 +384,7 @@ impl Drop for Body {
         if let Some(compensation) = &self.compensation {
             compensation.report_drop();
         }
-        if matches!(self.state, BodyState::Running { .. } | BodyState::Stopping { .. })
+        if matches!(self.state, BodyState::Running { .. } | BodyState::Stopping(_))
             && !std::thread::panicking()
             && let Some(lease) = Lease::main_of(self.hold.own_leases()).cloned()
         {

@@ -29,11 +29,17 @@ pub(super) struct Count {
     pub(super) running: u32,
     /// A success is counted before the body can see it, and so while it is still `running`.
     pub(super) successes: u64,
+    /// How many of the successes the body has had the chance to see.
+    pub(super) seen: u64,
 }
 
 impl Commits {
     pub(super) fn count(&self) -> Count {
         *self.count.lock()
+    }
+
+    pub(super) fn mark_seen(&self, successes: u64) {
+        self.count.lock().seen = successes;
     }
 
     pub(super) fn register(&self, body: &Waker) {
