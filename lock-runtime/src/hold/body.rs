@@ -80,7 +80,8 @@ struct Loss {
     /// The position of the lease in the hold.
     index: usize,
     reason: LostReason,
-    /// When the call noticed the loss, by the clock of that lease.
+    /// When the loss was first noticed, by the clock of that lease. All calls that share the lease
+    /// have the same time, so that their waits for commits do not add up.
     noticed_at: BootInstant,
 }
 
@@ -404,11 +405,10 @@ impl Drop for Body {
 
 impl Loss {
     fn new(index: usize, lease: &LeaseInner, reason: LostReason) -> Self {
-        let noticed_at = lease.clock.now();
         Self {
             index,
             reason,
-            noticed_at,
+            noticed_at: lease.notice_loss(),
         }
     }
 

@@ -27,9 +27,9 @@ struct Shop {
 impl Shop {
     async fn open() -> Self {
         let fixture = Fixture::postgres().await;
-        let tables = "CREATE TABLE sales ();
+        let tables = "CREATE TABLE sales (gate int DEFAULT 1);
             CREATE FUNCTION wait_for_test() RETURNS trigger LANGUAGE plpgsql
-            AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
+            AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(NEW.gate); RETURN NULL; END';
             CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON sales INITIALLY DEFERRED
             FOR EACH ROW EXECUTE FUNCTION wait_for_test()";
         session(fixture.url(), tables).await;
@@ -47,9 +47,14 @@ impl Shop {
     }
 
     async fn until_blocked(&self) {
+        self.until_commits_wait(1).await;
+    }
+
+    async fn until_commits_wait(&self, count: u32) {
         let query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
             AND wait_event = 'advisory' AND query LIKE '%COMMIT AND CHAIN'";
-        eventually("the commit waits", TIMEOUT, async || sql(&self.fixture, query) == "1").await;
+        let all_wait = async || sql(&self.fixture, query) == count.to_string();
+        eventually("the commits wait", TIMEOUT, all_wait).await;
     }
 
     /// Runs `call`, which loses `key` while its commit is blocked. `lease` has that key.
@@ -182,4 +187,50 @@ async fn second_loss_does_not_restart_wait_for_hung_commit() {
     // A second wait would make it 10 s.
     let ended = within(Duration::from_secs(9), "the call", call).await;
     assert!(ended.unwrap_err().is_lost());
+}
+
+#[tokio::test]
+async fn nested_call_sees_its_success_after_its_caller_has_waited_for_hung_commit() {
+    let shop = Shop::open().await;
+    let _hang = session(shop.fixture.url(), "SELECT pg_advisory_lock(2)").await;
+    let blocker = shop.block_commits().await;
+    let lease = OnceLock::new();
+    let sell = Box::pin(async {
+        lease.get_or_init(current_lease);
+        let mut hung = TiedTransaction::begin(&shop.pool).await?;
+        sqlx::query("INSERT INTO sales VALUES (2)").execute(&mut *hung).await?;
+        tokio::spawn(hung.commit());
+        begin_sale(&shop.pool).await?.commit().await
+    });
+    let nested = Box::pin(shop.locks().lock("order").reentrant().run(sell));
+    let mut call = pin!(shop.locks().lock("order").run(nested));
+    poll_until(&mut call, shop.until_commits_wait(2)).await;
+    lose(shop.locks(), "order", lease.get().unwrap()).await;
+    assert!(futures_util::poll!(&mut call).is_pending());
+    drop(blocker);
+    let ended = within(TIMEOUT + Duration::from_secs(5), "the call", call).await;
+    assert_eq!(sql(&shop.fixture, "SELECT count(*) FROM sales"), "1");
+    ended.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn waits_of_siblings_that_share_lost_lease_do_not_add_up() {
+    let shop = Shop::open().await;
+    let _blocker = shop.block_commits().await;
+    let order = async {
+        let sell = async || begin_sale(&shop.pool).await?.commit().await;
+        let nested = || Box::pin(shop.locks().lock("order").reentrant().run(sell()));
+        let mut first = nested();
+        let mut second = nested();
+        poll_until(&mut first, shop.until_commits_wait(1)).await;
+        poll_until(&mut second, shop.until_commits_wait(2)).await;
+        lose(shop.locks(), "order", &current_lease()).await;
+        let in_turn = async { [first.await, second.await] };
+        // A second wait would make it 10 s.
+        within(Duration::from_secs(9), "the calls", in_turn).await
+    };
+    let call = shop.locks().lock("order").continue_when_lost().run(Box::pin(order));
+    for ended in call.await.unwrap() {
+        assert!(ended.unwrap_err().is_lost());
+    }
 }

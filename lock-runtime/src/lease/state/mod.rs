@@ -100,6 +100,8 @@ struct State {
     /// When the last body under the lease returned. The release does not count a later expiry as a
     /// loss, because the work is done.
     finished_at: Option<BootInstant>,
+    /// See [`LeaseInner::notice_loss`].
+    loss_noticed_at: Option<BootInstant>,
     /// The number of ties whose transaction may still commit.
     ties: u32,
     /// `None` once the lease is lost, or its release is under way.
@@ -148,6 +150,7 @@ impl LeaseInner {
             renewal: Renewal::planned_for(grant.next_renewal),
             failing: None,
             finished_at: None,
+            loss_noticed_at: None,
             ties: 0,
             while_held: Some(WhileHeld {
                 _grace: context.held_leases.token(),
@@ -408,6 +411,12 @@ impl LeaseInner {
             state.stop = Stop::Noticed;
         }
         self.snapshot_of(&state).apparent()
+    }
+
+    /// Records that a call has found the lease lost. Returns when the first call did.
+    pub(crate) fn notice_loss(&self) -> BootInstant {
+        let now = self.clock.now();
+        *self.state.lock().loss_noticed_at.get_or_insert(now)
     }
 
     /// Counts a new tie, and returns the fencing token that it must present to the server.
