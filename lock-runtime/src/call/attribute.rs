@@ -238,8 +238,13 @@ impl Attribute {
     pub(crate) async fn acquire_into(&mut self, hold: &mut Hold) -> Result<(), Box<NoBody>> {
         let handle = match hold.lease() {
             None => self.acquire().await?,
-            // Boxed, so that a call with one attribute does not pay for its size.
-            Some(_) => Box::pin(hold.wait_for(self.acquire())).await??,
+            Some(_) => {
+                // Boxed, so that a call with one attribute does not pay for its size.
+                let handle = Box::pin(hold.wait_for(self.acquire())).await??;
+                // A body with `max_hold` starts no watch that would replace that of the wait.
+                hold.end_watch();
+                handle
+            }
         };
         if let Some(handle) = handle {
             hold.push(handle);

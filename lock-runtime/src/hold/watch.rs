@@ -28,7 +28,12 @@ impl Hold {
     /// Starts the watch for `activity`, in place of any earlier one. It ends with the last of the
     /// call's own leases, which a blocking closure can keep after the call has returned.
     pub(super) fn watch(&self, activity: Activity) {
-        let (Some(lease), Some(limit)) = (&self.lease, self.time_limit()) else {
+        let limit = match activity {
+            // `max_hold` announces a long body, and not a wait that nobody polls.
+            Activity::Waiting => Some(LONG_BODY),
+            Activity::Running => self.body_limit(),
+        };
+        let (Some(lease), Some(limit)) = (&self.lease, limit) else {
             return;
         };
         let watch = Arc::new(Watch {
@@ -46,8 +51,14 @@ impl Hold {
         }
     }
 
-    /// Returns after how long the call counts as stuck, or `None` if it never does.
-    fn time_limit(&self) -> Option<Duration> {
+    pub(crate) fn end_watch(&self) {
+        for lease in self.own_leases() {
+            lease.inner().cancel_alarm();
+        }
+    }
+
+    /// Returns after how long the body counts as stuck, or `None` if it never does.
+    fn body_limit(&self) -> Option<Duration> {
         let mut planned = Duration::ZERO;
         let mut has_unlimited_lease = false;
         for lease in self.own_leases() {

@@ -115,6 +115,37 @@ async fn call_that_is_left_in_its_lower_wait_warns_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn max_hold_does_not_excuse_call_that_is_left_in_its_lower_wait() {
+    #[distributed_lock(key = "stock", max_hold = "1h", manager = locks)]
+    #[distributed_lock(key = "courier", on_conflict = "retry", manager = locks)]
+    async fn ship(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let _courier = locks.lock("courier").acquire().await.unwrap();
+    let mut call = pin!(ship(&locks));
+    poll_until(&mut call, sleep(ms(1_000))).await;
+    sleep(MINUTE * 6).await;
+    assert_warnings(&traces, "not been polled", 1, "ship");
+}
+
+#[tokio::test(start_paused = true)]
+async fn body_whose_locks_all_have_max_hold_does_not_warn() {
+    #[distributed_lock(key = "import", max_hold = "1h", manager = locks)]
+    #[distributed_lock(key = "disk", max_hold = "1h", manager = locks)]
+    async fn import(locks: &LockManager) -> Result<(), LockError> {
+        sleep(MINUTE * 10).await;
+        Ok(())
+    }
+    let traces = Traces::default();
+    let _subscriber = set_default(traces.clone());
+    import(&LockManager::in_memory()).await.unwrap();
+    assert_warnings(&traces, "", 0, "");
+}
+
+#[tokio::test(start_paused = true)]
 async fn long_body_names_lease_that_is_left() {
     #[distributed_lock(key = "stock", on_lost = "continue", manager = upper)]
     #[distributed_lock(key = "order", on_lost = "continue", manager = lower)]

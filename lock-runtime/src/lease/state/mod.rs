@@ -392,6 +392,14 @@ impl LeaseInner {
         drop(cancelled);
     }
 
+    pub(crate) fn cancel_alarm(&self) {
+        let cancelled = match &mut self.state.lock().while_held {
+            Some(while_held) => while_held.alarm.take(),
+            None => None,
+        };
+        drop(cancelled);
+    }
+
     /// Stops the body, and tells the code that still uses this lease, such as a blocking closure.
     /// The lease is renewed until that code has ended, but looks lost to it.
     pub(crate) fn stop(&self) {
