@@ -27,10 +27,14 @@ impl Acquirer {
         started: BootInstant,
         call: CallId,
     ) -> Option<BoxFuture<'a, Cycle>> {
-        // Zero if the wait for an upper lock has already warned.
-        let until_long = LONG_WAIT.saturating_sub(options.waited_above);
+        let until_long = if options.waited_above < LONG_WAIT {
+            LONG_WAIT - options.waited_above
+        } else {
+            // Count anew, because a call that was not polled has had no warning.
+            LONG_WAIT
+        };
         // Standbys and jobs are meant to wait.
-        let may_warn = options.wait.holder? > until_long && !until_long.is_zero() && options.lease.role == Role::Call;
+        let may_warn = options.wait.holder? > until_long && options.lease.role == Role::Call;
         if !may_warn && nesting::current().is_none() {
             return None;
         }
@@ -40,7 +44,11 @@ impl Acquirer {
         let admits = move |warning| context.warnings.admit_for(warning, function, self.clock().now());
         let warn = async move {
             until_waited(until_long).await;
-            if admits(FunctionWarning::LongWait) {
+            let call_began = started.minus(options.waited_above);
+            let has_warned = context
+                .warnings
+                .has_warned_since(FunctionWarning::LongWait, function, call_began);
+            if !has_warned && admits(FunctionWarning::LongWait) {
                 let index = self.queue_key(call).unwrap_or_default();
                 stuck::long_wait(&keys.all()[index], context.redact_keys, function);
             }

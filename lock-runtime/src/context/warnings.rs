@@ -85,6 +85,13 @@ impl Warnings {
         is_due
     }
 
+    /// Returns true if the function has had this warning at or after `time`.
+    pub(crate) fn has_warned_since(&self, kind: FunctionWarning, function: &'static str, time: BootInstant) -> bool {
+        let all = self.next_for_function.lock();
+        all.get(&(kind, function))
+            .is_some_and(|next| next.minus(FUNCTION_INTERVAL) >= time)
+    }
+
     /// Returns `None` if the warning must not be logged. Otherwise returns how many of its kind
     /// were suppressed since the last one.
     pub(crate) fn admit(&self, kind: Warning) -> Option<u64> {

@@ -146,6 +146,30 @@ async fn body_whose_locks_all_have_max_hold_does_not_warn() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn two_long_waits_warn_once_whether_or_not_first_is_polled() {
+    #[distributed_lock(key = "order", on_conflict = "retry", wait = "24h", manager = locks)]
+    #[distributed_lock(key = "stock", on_conflict = "retry", wait = "24h", manager = locks)]
+    async fn ship(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    for (polled_for, key) in [(ms(1_000), "stock"), (MINUTE * 2, "order")] {
+        let traces = Traces::default();
+        let _subscriber = set_default(traces.clone());
+        let locks = LockManager::in_memory();
+        let order = locks.lock("order").acquire().await.unwrap();
+        let _stock = locks.lock("stock").acquire().await.unwrap();
+        let mut call = pin!(ship(&locks));
+        poll_until(&mut call, sleep(polled_for)).await;
+        drop(order);
+        sleep(MINUTE * 2).await;
+        poll_until(&mut call, sleep(MINUTE * 60)).await;
+        let warnings = traces.warnings("lock_runtime::long_wait");
+        let keys: Vec<_> = warnings.iter().map(|warning| warning.fields.get("key")).collect();
+        assert_eq!(keys, [key]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn long_body_names_lease_that_is_left() {
     #[distributed_lock(key = "stock", on_lost = "continue", manager = upper)]
     #[distributed_lock(key = "order", on_lost = "continue", manager = lower)]
