@@ -32,6 +32,7 @@ use crate::flags::{Flags, Task};
 
 fn main() -> ExitCode {
     let flags = Flags::parse();
+    exit_if_runtime_panics();
     let passed = match flags.task {
         None => run::run(&flags.plan),
         Some(Task::Postgres(plan)) => postgres::run(&plan).map(|()| true),
@@ -51,4 +52,16 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// An assertion of the runtime may fail in a background task, whose panic reaches no caller. A
+/// client that exits counts as crashed.
+fn exit_if_runtime_panics() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        print(info);
+        if info.location().is_some_and(|at| at.file().contains("lock-runtime/src")) {
+            std::process::exit(101);
+        }
+    }));
 }

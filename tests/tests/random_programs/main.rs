@@ -17,9 +17,10 @@ mod program;
 mod rules;
 mod run;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Mutex;
+use std::panic;
+use std::sync::{Mutex, Once};
 use std::thread;
 
 use lock_tests::{Backend, Proxy, on_each_server};
@@ -60,6 +61,7 @@ fn programs_need_no_notification(backend: Backend) {
 
 /// Runs the program of each seed, and fails if one breaks a rule.
 fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
+    record_runtime_panics();
     let seeds = Mutex::new(chosen_seeds().unwrap_or(default_seeds));
     let next_seed = || seeds.lock().unwrap().next();
     let summary = Mutex::new(Summary::default());
@@ -81,6 +83,8 @@ fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
         commits,
     } = summary.into_inner().unwrap();
     println!("outcomes of the calls: {outcomes:?}; commits: {commits}");
+    let panics = RUNTIME_PANICS.lock().unwrap().clone();
+    assert!(panics.is_empty(), "the runtime has panicked: {panics:#?}");
     assert!(broken.is_empty(), "broken rules, with their seeds: {broken:?}");
     if chosen_seeds().is_none() {
         let expected = match setup {
@@ -95,6 +99,22 @@ fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
             assert!(commits > 0, "no tied transaction has committed");
         }
     }
+}
+
+static RUNTIME_PANICS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// An assertion of the runtime may fail in a background task, whose panic reaches no caller.
+fn record_runtime_panics() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let print = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            if info.location().is_some_and(|at| at.file().contains("lock-runtime/src")) {
+                RUNTIME_PANICS.lock().unwrap().insert(info.to_string());
+            }
+            print(info);
+        }));
+    });
 }
 
 #[derive(Default)]
