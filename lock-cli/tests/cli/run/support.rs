@@ -67,6 +67,11 @@ pub(super) fn is_alive(id: u32) -> bool {
     stat.is_ok_and(|stat| !String::from_utf8_lossy(&stat).contains(") Z "))
 }
 
+pub(super) fn is_stopped(id: u32) -> bool {
+    let stat = fs::read(format!("/proc/{id}/stat"));
+    stat.is_ok_and(|stat| String::from_utf8_lossy(&stat).contains(") T "))
+}
+
 /// A script with four descendants that only SIGKILL ends. Two leave its process group, and one of
 /// those is an orphan with an odd name. The script itself ends with its input, or on a signal.
 pub(super) struct Stubborn(TempDir);

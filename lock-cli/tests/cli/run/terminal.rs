@@ -5,7 +5,7 @@ use std::io::Write as _;
 use lock_tests::process::Piped;
 use lock_tests::{RedisServer, TIMEOUT, eventually_blocking};
 
-use super::support::{CLI, SHORT_TTL, Stubborn, detached};
+use super::support::{CLI, SHORT_TTL, Stubborn, detached, is_stopped};
 
 const CTRL_C: &str = "\x03";
 const CTRL_Z: &str = "\x1a";
@@ -75,11 +75,17 @@ async fn closed_terminal_leaves_no_survivor() {
 fn command_reads_the_terminal_after_a_short_ctrl_z() {
     let server = RedisServer::start();
     let url = server.url();
-    let arguments = "job -- sh -c 'test -t 0 && echo in-$LOCK_KEY; read code; exit $code'";
+    let arguments = "job -- sh -c 'test -t 0 && echo in-$LOCK_KEY:$$:; read code; exit $code'";
     let mut terminal = Terminal::run(&url, arguments);
-    terminal.expect("in-job");
+    terminal.expect("in-job:");
+    let output = terminal.0.lines().concat();
+    let (_, after_key) = output.split_once("in-job:").unwrap();
+    let (id, _) = after_key.split_once(':').unwrap();
+    let id = id.parse().unwrap();
     terminal.press(CTRL_Z);
     terminal.expect("Stopped");
+    // The shell says that of the wrapper. Until the command has stopped too, it reads what is typed.
+    eventually_blocking("the command has stopped", TIMEOUT, || is_stopped(id));
     terminal.press("fg\n7\n");
     terminal.expect("code=7.");
 }
