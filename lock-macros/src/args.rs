@@ -1,7 +1,7 @@
 //! Parses the options of the attribute.
 
 use crate::error::Errors;
-use crate::option_value::{self, Key, OnLost, Permits, Policy, Renew, Time, Value, Wait};
+use crate::option_value::{self, Key, OnLost, OnUnavailable, Permits, Policy, Renew, Time, Value, Wait};
 use crate::suggest::suggest;
 use crate::used_variables;
 use proc_macro2::{Span, TokenStream, TokenTree};
@@ -12,7 +12,7 @@ use syn::parse::{ParseStream, Parser};
 use syn::{Expr, Ident, LitStr, Path, Token, token};
 
 /// All options, in the order of the documentation.
-pub(crate) const OPTIONS: [&str; 24] = [
+pub(crate) const OPTIONS: [&str; 25] = [
     "key",
     "ttl",
     "on_conflict",
@@ -33,6 +33,7 @@ pub(crate) const OPTIONS: [&str; 24] = [
     "renew",
     "max_hold",
     "hold_at_least",
+    "on_unavailable",
     "on_lost",
     "compensate",
     "reentrant",
@@ -40,7 +41,7 @@ pub(crate) const OPTIONS: [&str; 24] = [
 ];
 
 /// Options, each with the names that other lock and job libraries give it.
-const SYNONYMS: [(&str, &[&str]); 9] = [
+const SYNONYMS: [(&str, &[&str]); 10] = [
     ("key", &["name", "id", "lock_name", "lock_key", "resource"]),
     (
         "ttl",
@@ -73,6 +74,7 @@ const SYNONYMS: [(&str, &[&str]); 9] = [
     ("once", &["idempotent", "cache"]),
     ("renew", &["heartbeat", "watchdog", "auto_renew", "extend"]),
     ("hold_at_least", &["lock_at_least_for", "min_hold"]),
+    ("on_unavailable", &["fail_open", "fallback", "on_outage"]),
 ];
 
 /// The parsed options. If an option has an invalid value, its field stays empty, and only its name
@@ -99,6 +101,7 @@ pub(crate) struct Args {
     pub(crate) renew: Option<Given<Renew>>,
     pub(crate) max_hold: Option<Given<Time>>,
     pub(crate) hold_at_least: Option<Given<Time>>,
+    pub(crate) on_unavailable: Option<Given<OnUnavailable>>,
     pub(crate) on_lost: Option<Given<OnLost>>,
     pub(crate) compensate: Option<Given<Expr>>,
     pub(crate) reentrant: Option<Given<bool>>,
@@ -133,6 +136,13 @@ impl Args {
     /// Returns the `on_conflict` policy, or the default if the option is missing or invalid.
     pub(crate) fn policy(&self) -> Policy {
         self.on_conflict.as_ref().map_or(Policy::Fail, |given| given.value)
+    }
+
+    /// Returns the value of `on_unavailable`, or the default if the option is missing or invalid.
+    pub(crate) fn on_unavailable(&self) -> OnUnavailable {
+        self.on_unavailable
+            .as_ref()
+            .map_or(OnUnavailable::Fail, |given| given.value)
     }
 }
 
@@ -281,6 +291,7 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
         "renew" => args.renew = given(name, value, option_value::renew, errors),
         "max_hold" => args.max_hold = given(name, value, option_value::duration, errors),
         "hold_at_least" => args.hold_at_least = given(name, value, option_value::duration, errors),
+        "on_unavailable" => args.on_unavailable = given(name, value, option_value::on_unavailable, errors),
         "on_lost" => args.on_lost = given(name, value, option_value::on_lost, errors),
         "compensate" => args.compensate = given(name, value, option_value::call, errors),
         "reentrant" => args.reentrant = given(name, value, option_value::flag, errors),
@@ -378,7 +389,7 @@ mod tests {
         let args = good(quote! {
             key = "k", keys = ids, ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
             fingerprint = body, retry_delay = "4s", retry_if = is_transient, attempts = 5,
-            coalesce, formerly = ["a::b", "a::c"], renew = "3s", max_hold = "1m", hold_at_least = "2s", on_lost = "continue", compensate = undo(), reentrant, error = refuse, manager = self.locks,
+            coalesce, formerly = ["a::b", "a::c"], renew = "3s", max_hold = "1m", hold_at_least = "2s", on_unavailable = "run", on_lost = "continue", compensate = undo(), reentrant, error = refuse, manager = self.locks,
             crate = ::locks,
         });
         assert!(matches!(args.keys.as_slice(), [Key::Template(text)] if text.value() == "k"));
@@ -400,6 +411,7 @@ mod tests {
         assert!(matches!(value(args.renew), Renew::Every(Time::Constant(often)) if often == Duration::from_secs(3)));
         assert_eq!(constant(args.max_hold), Duration::from_secs(60));
         assert_eq!(constant(args.hold_at_least), Duration::from_secs(2));
+        assert_eq!(value(args.on_unavailable), OnUnavailable::Run);
         assert_eq!(value(args.on_lost), OnLost::Continue);
         assert!(matches!(value(args.compensate), Expr::Call(_)));
         assert!(value(args.reentrant));

@@ -7,7 +7,7 @@
 
 use crate::body::Form;
 use crate::item::Item;
-use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait, look_through};
+use crate::option_value::{OnLost, OnUnavailable, Permits, Policy, Renew, Time, Wait, look_through};
 use crate::plan::{Compensation, Key, KeyPart, OncePlan, Plan};
 use crate::syntax::plain;
 use crate::tokens::{Private, Steps, constant, function_path, group, located, mixed, mixed_site, replace_content};
@@ -550,6 +550,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         renew,
         duration_setter("max_hold", options.max_hold.as_ref()),
         duration_setter("hold_at_least", options.hold_at_least.as_ref()),
+        (options.on_unavailable == OnUnavailable::Run).then(|| quote!(run_when_unavailable())),
         (options.on_lost == OnLost::Continue).then(|| quote!(continue_when_lost())),
         plan.compensation.as_ref().map(|_| quote!(compensate())),
         options.reentrant.then(|| quote!(reentrant())),

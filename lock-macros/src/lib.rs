@@ -69,6 +69,7 @@ use error::Errors;
 /// - `once`: returns the first `Ok` again for this long. `fingerprint` identifies the request.
 /// - `error`: a function that converts a `LockError` into `E`.
 /// - `manager`: the `LockManager` to use instead of the installed one.
+/// - `on_unavailable`: `"run"` goes on without the lock while the server is down.
 ///
 /// For several holders: `shared`, `permits`, `reentrant`. For the lease: `renew`, `max_hold`,
 /// `hold_at_least`, `on_lost`, `compensate`. For jobs: `attempts`, `retry_delay`, `retry_if`,

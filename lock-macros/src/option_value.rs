@@ -56,6 +56,12 @@ pub(crate) enum Permits {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnUnavailable {
+    Fail,
+    Run,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLost {
     Abort,
     Continue,
@@ -276,6 +282,11 @@ pub(crate) fn texts(name: &Ident, value: &Value) -> Result<Vec<LitStr>, String> 
              \"shop::old_name\"`"
         )
     })
+}
+
+pub(crate) fn on_unavailable(name: &Ident, value: &Value) -> Result<OnUnavailable, String> {
+    let reactions = [("fail", OnUnavailable::Fail), ("run", OnUnavailable::Run)];
+    one_of(name, value, "`on_unavailable` value", "valid values", &reactions)
 }
 
 pub(crate) fn on_lost(name: &Ident, value: &Value) -> Result<OnLost, String> {

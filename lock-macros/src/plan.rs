@@ -1,6 +1,6 @@
 //! The validated options, from which `expand` generates the code.
 
-use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait};
+use crate::option_value::{OnLost, OnUnavailable, Permits, Policy, Renew, Time, Wait};
 use proc_macro2::{Span, TokenStream};
 use quote::{ToTokens, quote};
 use std::time::Duration;
@@ -42,6 +42,7 @@ pub(crate) struct LockOptions {
     pub(crate) renew: Option<Renew>,
     pub(crate) max_hold: Option<Time>,
     pub(crate) hold_at_least: Option<Time>,
+    pub(crate) on_unavailable: OnUnavailable,
     pub(crate) on_lost: OnLost,
     pub(crate) reentrant: bool,
     pub(crate) shared: bool,

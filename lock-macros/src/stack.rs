@@ -7,7 +7,7 @@ use crate::args::{self, Args};
 use crate::check;
 use crate::error::Errors;
 use crate::item::Item;
-use crate::option_value::{Key, OnLost, Policy};
+use crate::option_value::{Key, OnLost, OnUnavailable, Policy};
 use crate::plan::Plan;
 use crate::queue_check;
 use crate::syntax::{head, is_inert, without_group};
@@ -136,6 +136,12 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
             "once",
             args.has("once") && any(&|upper| upper.policy() == Policy::Queue),
             "a queued call has no result to cache: move this attribute to a function that the job calls",
+        ),
+        (
+            "on_unavailable",
+            args.on_unavailable() == OnUnavailable::Run && any(&|upper| upper.policy() == Policy::Queue),
+            "a job waits for its lower locks, also during an outage: leave `on_unavailable` out, or move this \
+             attribute to a function that the job calls",
         ),
         (
             "error",

@@ -57,6 +57,14 @@ impl OnConflict {
     }
 }
 
+/// What a call does if its backend is away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnUnavailable {
+    Fail,
+    /// The call goes on without this lock.
+    Run,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLost {
     Abort,
@@ -142,6 +150,7 @@ pub(crate) struct CallSite {
 pub struct CallOptions {
     pub(crate) site: CallSite,
     pub(crate) on_conflict: OnConflict,
+    on_unavailable: OnUnavailable,
     pub(crate) on_lost: OnLost,
     pub(crate) ttl: Option<Duration>,
     pub(crate) wait: Option<Duration>,
@@ -168,6 +177,7 @@ impl CallOptions {
         Self {
             site: CallSite { name: "", function: "" },
             on_conflict,
+            on_unavailable: OnUnavailable::Fail,
             on_lost: OnLost::Abort,
             ttl: None,
             wait: None,
@@ -320,6 +330,12 @@ impl CallOptions {
     }
 
     #[must_use]
+    pub const fn run_when_unavailable(mut self) -> Self {
+        self.on_unavailable = OnUnavailable::Run;
+        self
+    }
+
+    #[must_use]
     pub const fn continue_when_lost(mut self) -> Self {
         self.on_lost = OnLost::Continue;
         self
@@ -356,6 +372,7 @@ pub(crate) struct ResolvedOptions {
     pub(crate) site: CallSite,
     pub(crate) lease: LeaseOptions,
     pub(crate) wait: WaitLimits,
+    pub(crate) on_unavailable: OnUnavailable,
     pub(crate) waited_above: Duration,
     /// The call is queued as if it had begun this much earlier. This is the age of a job.
     pub(crate) head_start: Duration,
@@ -526,6 +543,7 @@ impl ResolvedOptions {
                     && (options.role == Role::Job || (wait.holder.is_some() && options.role == Role::Call)),
             },
             wait,
+            on_unavailable: options.on_unavailable,
             waited_above: options.waited_above,
             head_start: options.head_start,
             backoff: options.backoff,

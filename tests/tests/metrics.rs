@@ -247,3 +247,21 @@ async fn standby_that_has_never_led_reports_zero_held_locks() {
             .contains("distributed_lock_hold_active{lock=\"never-led\"} 0\n")
     );
 }
+
+#[tokio::test]
+async fn run_without_lock_counts_as_outcome_unlocked() {
+    #[distributed_lock(key = "optional", on_unavailable = "run", manager = locks)]
+    async fn optional(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    LazyLock::force(&RECORDER);
+    let mut server = RedisServer::start();
+    let builder = LockManager::builder().url(server.url());
+    let locks = builder.outage_timeout(Duration::ZERO).connect().await.unwrap();
+    server.kill();
+    for _ in 0..2 {
+        optional(&locks).await.unwrap();
+    }
+    until_acquired("optional", "unlocked", 2.0).await;
+    until_acquired("optional", "unavailable", 0.0).await;
+}

@@ -6,7 +6,7 @@ use crate::compensation;
 use crate::duration::{MIN_TTL, display};
 use crate::error::Errors;
 use crate::item::Item;
-use crate::option_value::{Key as KeyOption, OnLost, Permits, Policy, Renew, Time};
+use crate::option_value::{Key as KeyOption, OnLost, OnUnavailable, Permits, Policy, Renew, Time};
 use crate::placeholder_expr;
 use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
@@ -45,6 +45,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
         _ => Vec::new(),
     };
     let policy = args.policy();
+    let on_unavailable = args.on_unavailable();
     let keys = check_keys(args.keys, item, &args.variables, errors);
     let keys = args.key_list.map(|given| vec![Key::List(given.value)]).or(keys);
     if policy == Policy::Queue {
@@ -70,6 +71,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
             renew: args.renew.map(|given| given.value),
             max_hold: args.max_hold.map(|given| given.value),
             hold_at_least: args.hold_at_least.map(|given| given.value),
+            on_unavailable,
             on_lost: args.on_lost.map_or(OnLost::Abort, |given| given.value),
             reentrant: args.reentrant.is_some_and(|given| given.value),
             shared: args.shared.is_some_and(|given| given.value),
@@ -235,7 +237,7 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 }
 
 /// The pairs of options that cannot be combined, with their error messages.
-const EXCLUSIVE: [([&str; 2], &str); 11] = [
+const EXCLUSIVE: [([&str; 2], &str); 13] = [
     (
         ["once", "keys"],
         "`once` needs a single key, not a list: move `once` to a second attribute above this one, as in \
@@ -274,6 +276,16 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
         "`once` cannot be combined with `reentrant`, because a nested call would produce a second result to cache for the same key: remove one of the two options",
     ),
     (
+        ["once", "on_unavailable"],
+        "`once` promises that the body runs only once, but with `on_unavailable = \"run\"` each repeat would run it \
+         during an outage: leave `on_unavailable` out",
+    ),
+    (
+        ["on_conflict", "on_unavailable"],
+        "`on_conflict = \"queue\"` cannot be combined with `on_unavailable = \"run\"`, because a call could overtake \
+         the jobs of its key: leave `on_unavailable` out, or write `on_conflict = \"retry\"`",
+    ),
+    (
         ["on_conflict", "key"],
         "`on_conflict = \"queue\"` needs one key, because jobs are ordered per key: replace the list with a single key, or write `on_conflict = \"retry\"`",
     ),
@@ -302,6 +314,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
             .is_some_and(|given| !matches!(given.value, Permits::Number(1))),
         "reentrant" => args.reentrant.as_ref().is_some_and(|given| given.value),
         "once" => args.once.is_some(),
+        "on_unavailable" => args.on_unavailable() == OnUnavailable::Run,
         _ => false,
     };
     for (options, message) in EXCLUSIVE {

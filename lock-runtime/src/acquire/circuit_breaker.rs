@@ -1,14 +1,12 @@
-//! A circuit breaker: during an outage, calls that do not wait for the backend fail at once instead
-//! of timing out. Only calls start probes, so an idle manager sends nothing.
+//! A circuit breaker: during an outage, calls that do not wait for the backend give up at once
+//! instead of timing out. Only calls start probes, so an idle manager sends nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::grant::Timing;
-use crate::backend::{AcquireRequest, Acquired, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{AcquireRequest, Acquired, BackendError, BackendResult, REPLY_TIMEOUT};
 use crate::background::clock::BootInstant;
-use crate::error::LockError;
-use crate::key::Key;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::release;
 use crate::options::Caller;
@@ -60,7 +58,7 @@ impl CircuitBreaker {
     }
 
     /// Returns an error if the breaker is open.
-    pub(super) fn admit(self: &Arc<Self>, key: &Key) -> Result<(), LockError> {
+    pub(super) fn admit(self: &Arc<Self>) -> BackendResult<()> {
         let mut state = self.outage.lock();
         let now = self.leases.background.clock.now();
         let Some(outage) = state.as_mut() else {
@@ -82,7 +80,7 @@ impl CircuitBreaker {
         if lasted < OPENS_AFTER {
             return Ok(());
         }
-        Err(LockError::backend(Some(key.clone()), reason, None))
+        Err(BackendError::transient(reason))
     }
 
     /// Records how a call's request ended. Any reply closes the breaker.
@@ -93,7 +91,7 @@ impl CircuitBreaker {
                 *state = None;
                 return;
             }
-            Err(failure) if is_outage(failure) => failure,
+            Err(failure) if failure.kind.is_outage() => failure,
             Err(_) => return,
         };
         let ongoing = state
@@ -139,19 +137,10 @@ impl CircuitBreaker {
                 }
                 let mut state = breaker.outage.lock();
                 match (reply, &mut *state) {
-                    (Err(failure), Some(outage)) if is_outage(&failure) => outage.reason = failure.reason,
+                    (Err(failure), Some(outage)) if failure.kind.is_outage() => outage.reason = failure.reason,
                     _ => *state = None,
                 }
             }));
         }
     }
-}
-
-/// Returns true if the failure counts towards opening the breaker. Other failures return quickly or
-/// affect only one key.
-fn is_outage(failure: &BackendError) -> bool {
-    matches!(
-        failure.kind,
-        BackendErrorKind::Transient | BackendErrorKind::Unconfirmed
-    )
 }

@@ -42,9 +42,6 @@ impl Acquirer {
         options: &ResolvedOptions,
     ) -> Result<Acquisition, LockError> {
         let mut call = AcquireCall::begin(self, keys, options)?;
-        if options.wait.backend.is_none() {
-            self.breaker.admit(keys.first())?;
-        }
         call.run().await
     }
 }

@@ -5,6 +5,7 @@ mod grants;
 #[cfg(feature = "once")]
 mod large_results;
 mod multi_key;
+mod unlocked;
 mod vacancies;
 mod waiting;
 
@@ -64,10 +65,8 @@ async fn acquire_resolved(
     options: &ResolvedOptions,
 ) -> Result<LeaseHandle, LockError> {
     let keys = Keys::from(keys.chars().map(|key| Key::from(key.to_string())).collect::<Vec<_>>());
-    match manager.acquirer(keys.first()).unwrap().acquire(&keys, options).await? {
-        Acquisition::Lease(lease) => Ok(lease),
-        Acquisition::Cached(record) => panic!("{record}"),
-    }
+    let acquisition = manager.acquirer(keys.first()).unwrap().acquire(&keys, options).await?;
+    Ok(acquisition.into_lease(keys.first()).unwrap())
 }
 
 /// Options that wait long for a holder, with an `outage_timeout`.

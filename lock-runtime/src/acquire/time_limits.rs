@@ -6,9 +6,10 @@ use super::grant::Timing;
 use crate::backend::{BackendErrorKind, REPLY_GRACE, REPLY_TIMEOUT};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
-use crate::options::WaitLimits;
+use crate::options::{OnUnavailable, ResolvedOptions, WaitLimits};
 
-/// How long a non-waiting call retries failed requests. Such a call must return within 5 s.
+/// How long a call retries failed requests if it does not wait, or may run without its lock. Such a
+/// call must give up within 5 s.
 const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
 const SHORTEST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
@@ -41,7 +42,11 @@ pub(super) enum AfterFailure {
 }
 
 impl TimeLimits {
-    pub(super) fn new(wait: WaitLimits, started: BootInstant) -> Self {
+    pub(super) fn new(options: &ResolvedOptions, started: BootInstant) -> Self {
+        let mut wait = options.wait;
+        if options.on_unavailable == OnUnavailable::Run {
+            wait.outage = wait.outage.min(RETRY_PERIOD);
+        }
         Self {
             wait,
             started,

@@ -110,6 +110,12 @@ impl BackendErrorKind {
     pub(crate) const fn is_final(self) -> bool {
         matches!(self, Self::Permanent | Self::WrongType | Self::Unsupported(_))
     }
+
+    /// Returns true if the backend is away. Other failures come from a backend that replies, or
+    /// from this process.
+    pub(crate) const fn is_outage(self) -> bool {
+        matches!(self, Self::Transient | Self::Unconfirmed)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

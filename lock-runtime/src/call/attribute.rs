@@ -5,6 +5,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::acquire::Acquisition;
 use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
 use crate::error::{LockError, LostReason};
 use crate::hold::Hold;
@@ -252,9 +253,9 @@ impl Attribute {
         Ok(())
     }
 
-    /// Returns `None` if there is nothing to lock.
+    /// Returns `None` if there is nothing to lock, or if the call goes on without this lock.
     async fn acquire(&mut self) -> Result<Option<LeaseHandle>, Box<NoBody>> {
-        let Some(keys) = self.take_keys()? else {
+        let Some(mut keys) = self.take_keys()? else {
             return Ok(None);
         };
         let manager = self.find_manager(keys.first())?;
@@ -273,10 +274,10 @@ impl Attribute {
                 Break(cached) => Err(Box::new(NoBody::Cached(cached))),
             };
         }
-        manager
-            .acquire_if(keys, &self.options, None)
-            .await
-            .map(Some)
-            .map_err(refused)
+        let acquisition = manager.acquire_or_join(&mut keys, &self.options, None).await;
+        match acquisition.map_err(refused)? {
+            Acquisition::Unlocked(_) => Ok(None),
+            acquisition => Ok(Some(acquisition.into_lease(keys.first())?)),
+        }
     }
 }

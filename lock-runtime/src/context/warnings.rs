@@ -49,6 +49,7 @@ pub(crate) enum FunctionWarning {
     LongWait,
     LongBody,
     NestedCompensation,
+    Unlocked,
     #[cfg(feature = "queue")]
     AllSlotsWait,
     #[cfg(feature = "queue")]

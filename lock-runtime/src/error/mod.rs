@@ -530,6 +530,9 @@ impl LockError {
     /// Returns true if the backend does not reply or refuses requests, or if the manager is shut
     /// down.
     ///
+    /// This is no sign that it is safe to go on without the lock: the server may be healthy, and
+    /// the lock held. For a lock that only saves work, write `on_unavailable = "run"`.
+    ///
     /// ```
     /// use std::time::Duration;
     ///

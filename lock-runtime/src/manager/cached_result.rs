@@ -48,6 +48,8 @@ impl LockManager {
                     resolved.lease.metrics.not_acquired("cached", waited);
                     spec.read(&key, &record).map(Break)
                 }
+                // A body that must run once never runs without its lock.
+                Acquisition::Unlocked(outage) => Err(*outage),
             }
         })
     }

@@ -28,6 +28,7 @@ use crate::backend::memory::MemoryBackend;
 use crate::backend::{BackendResult, BoxFuture, ForceRelease};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
+use crate::context::warnings::FunctionWarning;
 use crate::context::{ManagerContext, default_owner};
 use crate::error::{LockError, LostReason, Private, Reentry};
 use crate::fence::Fence;
@@ -331,22 +332,22 @@ impl LockManager {
         options: &CallOptions,
         precondition: Option<Precondition>,
     ) -> Result<LeaseHandle, LockError> {
-        let resolved = match self.resolve(&mut keys, options)? {
+        let acquisition = self.acquire_or_join(&mut keys, options, precondition).await?;
+        acquisition.into_lease(keys.first())
+    }
+
+    /// Like [`acquire_if`](Self::acquire_if), for a call that may get something other than a lease.
+    pub(crate) async fn acquire_or_join(
+        &self,
+        keys: &mut Keys,
+        options: &CallOptions,
+        precondition: Option<Precondition>,
+    ) -> Result<Acquisition, LockError> {
+        let resolved = match self.resolve(keys, options)? {
             Continue(resolved) => resolved,
-            Break(handle) => return Ok(handle),
+            Break(handle) => return Ok(Acquisition::Lease(handle)),
         };
-        match self
-            .0
-            .acquire(&keys, &resolved, options.on_conflict, precondition)
-            .await?
-        {
-            Acquisition::Lease(handle) => Ok(handle),
-            Acquisition::Cached(_) => Err(LockError::backend(
-                Some(keys.first().clone()),
-                "the server sent a cached result that was not requested; please report this",
-                None,
-            )),
-        }
+        self.0.acquire(keys, &resolved, options.on_conflict, precondition).await
     }
 
     /// Validates a call, and adds the namespace to its keys. Returns `Break` if the call joins the
@@ -458,6 +459,14 @@ impl ManagerInner {
         match &outcome {
             Ok(Acquisition::Lease(handle)) => metrics.finish(Ok(handle.inner().granted_at.since_origin())),
             Ok(Acquisition::Cached(_)) => metrics.discard(),
+            Ok(Acquisition::Unlocked(outage)) => {
+                metrics.finish_unlocked();
+                let function = options.site.function;
+                let warnings = &self.context.warnings;
+                if warnings.admit_for(FunctionWarning::Unlocked, function, acquirer.clock().now()) {
+                    telemetry::runs_unlocked(keys.first(), self.context.redact_keys, function, outage);
+                }
+            }
             Err(error) => {
                 if matches!(error, LockError::ShutDown { .. }) && options.lease.role == Role::Call {
                     self.context.record_refused_call();

@@ -243,6 +243,15 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
     }
 }
 
+pub(crate) fn runs_unlocked(key: &Key, redact: bool, function: &str, outage: &LockError) {
+    let reason = shown_error(outage, redact);
+    warn!(
+        key = %shown(key, redact), function, reason,
+        "a function runs without its lock, because the lock backend is unavailable and the function has \
+         `on_unavailable = \"run\"`"
+    );
+}
+
 pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str, suppressed: u64) {
     let reason = shown_reason(reason, Some(key), redact);
     warn!(

@@ -36,3 +36,4 @@ mod stalled_callers;
 mod support;
 mod tls;
 mod unavailable;
+mod unlocked;

@@ -42,6 +42,8 @@ functions! {
     limited: own(key = "limit", on_conflict = "retry", permits = 2);
     reenters: own(key = "<call.a>", on_conflict = "retry", reentrant);
     continues: own(key = "<call.a>", on_conflict = "retry", max_hold = "1s", on_lost = "continue");
+    optional: own(key = "<call.a>", on_conflict = "retry", on_unavailable = "run");
+    optional_skips: own(key = "<call.a>", on_conflict = "skip", on_unavailable = "run");
     cached: own(key = "cached:<call.a>", on_conflict = "retry", once = "1day");
     undone: own(key = "<call.a>", on_conflict = "retry", max_hold = "1s", compensate = undo(replica, call.id));
     reenters_undone: own(key = "<call.a>", on_conflict = "retry", reentrant, compensate = undo(replica, call.id));
@@ -62,6 +64,9 @@ functions! {
         own(key = "<call.a>", on_conflict = "retry")
         own(key = "<call.b>", on_conflict = "retry", shared)
         other(key = "limit", on_conflict = "retry", permits = 2);
+    stack_optional_limit:
+        own(key = "<call.a>", on_conflict = "retry", max_hold = "2s")
+        other(key = "limit", on_conflict = "retry", permits = 2, on_unavailable = "run");
     stack_reenters_top:
         own(key = "<call.a>", on_conflict = "retry", reentrant)
         own(key = "<call.b>", on_conflict = "retry");
@@ -115,6 +120,8 @@ pub(crate) struct Arguments {
 pub(crate) enum Reply {
     /// The body with this index in the history has succeeded.
     Value(usize),
+    /// The body has run without any lock.
+    Unlocked,
     Compensated,
     Skipped,
     #[serde(skip)]

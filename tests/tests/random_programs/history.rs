@@ -58,6 +58,7 @@ pub(crate) struct ForcedRelease {
 
 pub(crate) struct Call {
     pub(crate) node: Arc<Node>,
+    /// The function's locks, less those that the call has gone on without.
     pub(crate) locks: Vec<Lock>,
     /// The body that has made the call.
     pub(crate) parent: Option<usize>,
@@ -75,6 +76,7 @@ pub(crate) enum Outcome {
     Succeeded,
     Failed,
     Cached,
+    Unlocked,
     Compensated,
     Skipped,
     Queued,
@@ -269,6 +271,12 @@ impl Call {
 
     pub(crate) fn lock(&self, key: &str) -> Option<&Lock> {
         self.locks.iter().find(|lock| lock.key == key)
+    }
+
+    /// Returns true if the call has asked for `key`, even if it has gone on without it.
+    pub(crate) fn wants(&self, key: &str) -> bool {
+        let locks = self.node.function.locks(self.node.keys);
+        locks.iter().any(|lock| lock.key == key)
     }
 
     /// Returns the key under which the call's result is cached.

@@ -59,6 +59,12 @@ fn programs_need_no_notification(backend: Backend) {
     assert!(proxy.lost_replies() > 0 || chosen_seeds().is_some());
 }
 
+#[on_each_server]
+#[test]
+fn programs_keep_promises_during_outage(backend: Backend) {
+    check(&Setup::ServerWithOutage(backend.start()), 0..56, PROGRAMS_AT_ONCE);
+}
+
 /// Runs the program of each seed, and fails if one breaks a rule.
 fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
     record_runtime_panics();
@@ -69,7 +75,7 @@ fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(seed) = next_seed() {
-                    let program = Program::generate(seed);
+                    let program = Program::generate(seed, setup.network());
                     let history = run::run(&program, setup);
                     summary.lock().unwrap().add(&program, &history);
                 }
@@ -89,6 +95,7 @@ fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
     if chosen_seeds().is_none() {
         let expected = match setup {
             Setup::InMemory => &Outcome::COMMON[..],
+            Setup::ServerWithOutage(_) => &[Outcome::Succeeded, Outcome::Unlocked, Outcome::Unavailable],
             // The rare ones depend on timing here.
             _ => &[Outcome::Succeeded, Outcome::Queued, Outcome::Lost, Outcome::Deadlock],
         };

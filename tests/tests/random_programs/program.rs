@@ -29,7 +29,18 @@ pub(crate) enum Action {
     Call(Arc<Node>),
     ForceRelease(char),
     RestartWorker,
-    Shutdown { grace: Duration },
+    Shutdown {
+        grace: Duration,
+    },
+    /// The replica cannot reach the server for this long.
+    Outage(Duration),
+}
+
+/// Whether a program has an [`Action::Outage`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Network {
+    Reliable,
+    FailsOnce,
 }
 
 /// A call, and what its body does: it works, makes the nested calls, and returns.
@@ -114,7 +125,7 @@ struct Generator {
 }
 
 impl Program {
-    pub(crate) fn generate(seed: u64) -> Self {
+    pub(crate) fn generate(seed: u64, network: Network) -> Self {
         let mut rng = Rng::with_seed(seed);
         let mut functions: Vec<_> = (0..rng.usize(1..=4)).map(|_| rng.choice(FUNCTIONS).unwrap()).collect();
         // As in a service, the plain lock is the most common one.
@@ -124,6 +135,13 @@ impl Program {
             // Any other function refuses a repeated key.
             let reentrant: Vec<_> = FUNCTIONS.iter().filter(|function| function.has("reentrant")).collect();
             functions.extend(std::iter::repeat_n(rng.choice(reentrant).unwrap(), rng.usize(0..=3)));
+        }
+        if network == Network::FailsOnce {
+            let optional: Vec<_> = FUNCTIONS
+                .iter()
+                .filter(|function| function.has("on_unavailable"))
+                .collect();
+            functions.extend(std::iter::repeat_n(rng.choice(optional).unwrap(), rng.usize(1..=3)));
         }
         let mut generator = Generator {
             functions,
@@ -152,6 +170,9 @@ impl Program {
         }
         for _ in 0..rng.usize(0..=2) {
             steps.push(generator.fault(replicas.len()));
+        }
+        if network == Network::FailsOnce {
+            steps.push(generator.outage());
         }
         steps.sort_by_key(|step| step.at);
         Self { seed, replicas, steps }
@@ -265,6 +286,16 @@ impl Generator {
         };
         Step { at, replica, action }
     }
+
+    /// The outage hits the first replica, which is never shut down. Another one could end during
+    /// its outage, and leave its locks to expire.
+    fn outage(&mut self) -> Step {
+        Step {
+            at: ms(self.rng.choice([0, 0, 50, 200, 600]).unwrap()),
+            replica: 0,
+            action: Action::Outage(ms(self.rng.choice([100, 1_000, 2_500]).unwrap())),
+        }
+    }
 }
 
 impl fmt::Display for Program {
@@ -281,6 +312,7 @@ impl fmt::Display for Program {
                 Action::ForceRelease(key) => writeln!(f, "force_release({key})")?,
                 Action::RestartWorker => writeln!(f, "restart the worker")?,
                 Action::Shutdown { grace } => writeln!(f, "shutdown({grace:?})")?,
+                Action::Outage(length) => writeln!(f, "an outage of {length:?}")?,
             }
         }
         Ok(())

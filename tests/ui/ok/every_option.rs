@@ -26,6 +26,7 @@ impl AsRef<LockManager> for Locks {
     renew = "45s",
     max_hold = "1h",
     hold_at_least = "10s",
+    on_unavailable = "run",
     on_lost = "abort",
     compensate = refund(id, &reason),
     reentrant,

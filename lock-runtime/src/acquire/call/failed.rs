@@ -1,11 +1,12 @@
-//! [`State::Failed`]: a call backs off with a new claim, or returns the error.
+//! [`State::Failed`]: a call backs off with a new claim, or gives up.
 
-use super::{AcquireCall, State};
+use super::{AcquireCall, Acquisition, State};
 use crate::acquire::grant::Timing;
 use crate::acquire::queue::LastReply;
 use crate::acquire::time_limits::AfterFailure;
 use crate::backend::{BackendError, BackendErrorKind};
 use crate::error::LockError;
+use crate::options::OnUnavailable;
 
 impl AcquireCall<'_> {
     pub(super) fn retry_or_give_up(&mut self, failure: BackendError, timing: Timing) -> Result<State, LockError> {
@@ -30,8 +31,21 @@ impl AcquireCall<'_> {
         if let Some(claim) = replaced {
             self.release(claim);
         }
-        let next = self.limits.after_failure(failure.kind, timing, self.now());
-        self.retry_or_return(next, failure)
+        match self.limits.after_failure(failure.kind, timing, self.now()) {
+            AfterFailure::ReturnFailure => self.give_up(failure).map(State::Done),
+            next => self.retry_or_return(next, failure),
+        }
+    }
+
+    /// Ends a call whose last request has failed, or was not admitted by the circuit breaker.
+    pub(super) fn give_up(&self, failure: BackendError) -> Result<Acquisition, LockError> {
+        let runs_unlocked = self.options.on_unavailable == OnUnavailable::Run && failure.kind.is_outage();
+        let error = failure.into_lock_error(self.keys.first());
+        if runs_unlocked {
+            Ok(Acquisition::Unlocked(Box::new(error)))
+        } else {
+            Err(error)
+        }
     }
 
     pub(super) fn retry_or_return(&mut self, next: AfterFailure, failure: BackendError) -> Result<State, LockError> {

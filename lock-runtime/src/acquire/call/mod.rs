@@ -26,12 +26,15 @@
 //!
 //! | in | if |
 //! | --- | --- |
-//! | `begin` | it does not wait, and the circuit breaker is open |
+//! | its start | it does not wait, and the circuit breaker is open |
 //! | `Checking` | its deadline has passed, and its queue has recently seen a holder |
 //! | `Sleeping` | it is part of a deadlock |
 //! | `Refused` | its wait is over; but it outwaits a release of its own manager for a while |
 //! | `Failed`, `Late` | the failure is permanent, or [`TimeLimits`] allows no retry |
 //! | any state | the manager shuts down, or its background thread has stopped |
+//!
+//! With `on_unavailable = "run"`, an open breaker or an outage in `Failed` ends the call without a
+//! lease instead.
 //!
 //! A [`Position`] on the server is no state, because it lasts through several. In `Asking`, a call
 //! asks for one if it polls for a contended queue, and otherwise has none. It loses the position
@@ -72,10 +75,10 @@ use crate::backend::{BackendError, BoxFuture, Claim, REPLY_GRACE, Refusal};
 use crate::background::clock::BootInstant;
 use crate::context::outage_log::FailingAcquire;
 use crate::error::LockError;
-use crate::key::Keys;
+use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release;
-use crate::options::ResolvedOptions;
+use crate::options::{OnUnavailable, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
 /// One call that wants a lease. Dropping it removes it from its queue, and releases its claim.
@@ -121,7 +124,7 @@ enum State {
     Refused(Refusal, Timing),
     /// The request has failed. The call backs off, or gives up.
     Failed(BackendError, Timing),
-    /// The call has a lease, or a cached result.
+    /// The call has a lease, or needs none.
     Done(Acquisition),
 }
 
@@ -131,6 +134,22 @@ pub(crate) enum Acquisition {
     /// The cached result of a call with `once`, which takes no lock.
     #[cfg_attr(not(feature = "once"), expect(dead_code, reason = "no call asks for a result"))]
     Cached(Arc<str>),
+    /// The backend is away, and the call may run without its lock.
+    Unlocked(Box<LockError>),
+}
+
+impl Acquisition {
+    /// Returns the lease of a call that accepts nothing else.
+    pub(crate) fn into_lease(self, key: &Key) -> Result<LeaseHandle, LockError> {
+        match self {
+            Self::Lease(handle) => Ok(handle),
+            Self::Cached(_) => {
+                let reason = "the server sent a cached result that was not requested; please report this";
+                Err(LockError::backend(Some(key.clone()), reason, None))
+            }
+            Self::Unlocked(outage) => Err(*outage),
+        }
+    }
 }
 
 impl<'a> AcquireCall<'a> {
@@ -148,7 +167,7 @@ impl<'a> AcquireCall<'a> {
             id: 0,
             changed: Arc::default(),
             cancelled: CancellationToken::new(),
-            limits: TimeLimits::new(options.wait, started),
+            limits: TimeLimits::new(options, started),
             next_request: started,
             polls: Polls::new(),
             position: None,
@@ -163,6 +182,11 @@ impl<'a> AcquireCall<'a> {
 
     /// Takes steps until the call ends.
     pub(super) async fn run(&mut self) -> Result<Acquisition, LockError> {
+        let options = self.options;
+        let waits_for_backend = options.wait.backend.is_some() && options.on_unavailable == OnUnavailable::Fail;
+        if !waits_for_backend && let Err(failure) = self.acquirer.breaker.admit() {
+            return self.give_up(failure);
+        }
         let mut state = State::Checking;
         loop {
             state = match state {

@@ -104,6 +104,8 @@ mod nothing {
 
         pub(crate) fn finish(self, _granted: Result<Duration, &LockError>) {}
 
+        pub(crate) fn finish_unlocked(self) {}
+
         pub(crate) fn discard(self) {}
     }
 }
@@ -300,6 +302,11 @@ mod recorded {
         /// recorded elsewhere, as for a waiting call that receives a cached result.
         pub(crate) fn discard(mut self) {
             self.outcome = None;
+        }
+
+        /// Records that the call goes on without its lock.
+        pub(crate) fn finish_unlocked(mut self) {
+            self.outcome = Some("unlocked");
         }
 
         /// Records the acquire's result. `Ok` holds the time of the grant, on the clock passed to

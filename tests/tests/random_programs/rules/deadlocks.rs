@@ -43,6 +43,7 @@ impl History {
     fn is_waiting(&self, call: usize) -> bool {
         self.calls[call].caller_left.is_none()
             && self.direct_body(call).is_none()
+            && !self.calls[call].locks.is_empty()
             && !self.surrounding(call).into_iter().any(|body| self.must_stop(body))
     }
 
@@ -91,7 +92,7 @@ impl History {
         last
     }
 
-    fn has_logged_grant(&self, call: usize, key: &str) -> bool {
+    pub(super) fn has_logged_grant(&self, call: usize, key: &str) -> bool {
         let grants = self.traces.events(|event| {
             let innermost_call = event.spans.iter().rfind(|(name, _)| *name == "call");
             event.fields.say("lock acquired")

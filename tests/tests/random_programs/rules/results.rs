@@ -39,6 +39,7 @@ impl History {
         match result {
             Ok(Reply::Value(value)) if self.direct_body(call) == Some(*value) => Outcome::Succeeded,
             Ok(Reply::Value(_)) => Outcome::Cached,
+            Ok(Reply::Unlocked) => Outcome::Unlocked,
             Ok(Reply::Compensated) => Outcome::Compensated,
             Ok(Reply::Skipped) => Outcome::Skipped,
             Ok(Reply::Queued(_)) => Outcome::Queued,
@@ -60,6 +61,7 @@ impl History {
                 let key = self.calls[call].once_key();
                 key.is_some() && key == self.call_of(*value).once_key()
             }
+            (Reply::Unlocked, _) => self.calls[call].locks.is_empty(),
             (Reply::Compensated, Some(body)) => self.bodies[body].compensation == Compensation::Finished,
             (Reply::Skipped, None) => {
                 let mut locks = self.calls[call].locks.iter();
@@ -101,7 +103,10 @@ impl History {
             }
             Outcome::Reentered => self.wants_lock_that_it_cannot_reenter(call),
             Outcome::ShutDown => !self.shut_down.is_empty(),
-            Outcome::Unavailable => self.has_real_clock,
+            Outcome::Unavailable => {
+                let lock = error.key().and_then(|key| self.calls[call].lock(key.as_str()));
+                self.has_real_clock && !lock.is_some_and(|lock| lock.has("on_unavailable"))
+            }
             _ => false,
         }
     }
@@ -120,7 +125,7 @@ impl History {
     }
 
     fn has_rival(&self, call: usize, key: &str) -> bool {
-        (0..self.calls.len()).any(|other| other != call && self.calls[other].lock(key).is_some())
+        (0..self.calls.len()).any(|other| other != call && self.calls[other].wants(key))
     }
 
     fn value_is_returned(&mut self, call: usize, value: usize) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use lock_runtime::current;
 use lock_tests::common::{current_lease, ms};
 use lock_tests::spawn;
 use tokio::time::sleep;
@@ -19,8 +20,14 @@ use crate::program::{Node, Order, Place, Revocation, TieSpan};
 
 /// Does what the call's [`Node`] says, and tells the history of each poll and of a drop.
 pub(crate) async fn body(replica: &Replica, call: usize) -> Result<Reply, Error> {
-    let id = record_body(replica, call);
     let node = Arc::clone(&replica.history().calls[call].node);
+    replica.history().find_missing_locks(call, current().as_ref());
+    if replica.history().calls[call].locks.is_empty() {
+        // Nothing is promised to a body without a lease, so the history has no entry for it.
+        sleep(node.work).await;
+        return Ok(Reply::Unlocked);
+    }
+    let id = record_body(replica, call);
     if let Some(revocation) = node.revocation {
         let task = spawn(revoke(replica.clone(), id, revocation));
         replica.history().tasks.push(task);

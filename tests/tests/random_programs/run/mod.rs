@@ -11,17 +11,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Stopwatch, TIMEOUT, spawn};
+use lock_tests::{Proxy, Server, Stopwatch, TIMEOUT, spawn};
 use tokio::time::{sleep, timeout};
 
 use self::replica::{Replica, Shared};
 use self::ties::Database;
 use crate::history::History;
-use crate::program::Program;
+use crate::program::{Network, Program};
 use crate::rules::CHECK_INTERVAL;
 
 /// Longer than a deadlock may last.
 const DEFAULT_WAIT: Duration = Duration::from_secs(8);
+/// Shorter than some outages of the programs, and longer than others.
+const OUTAGE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Shorter than the default ttl, which would hide a lock that nobody releases.
 const RELEASE_LIMIT: Duration = Duration::from_secs(10);
 const PROGRAM_LIMIT: Duration = Duration::from_secs(400);
@@ -36,12 +38,21 @@ pub(crate) enum Setup {
     Server(String),
     /// A PostgreSQL server, on which bodies also tie transactions.
     ServerWithTies(String),
+    /// A server that the first replica cannot reach for a while.
+    ServerWithOutage(Box<dyn Server>),
 }
 
 impl Setup {
     pub(crate) fn with_ties(url: String) -> Self {
         Database::create_table(&url);
         Self::ServerWithTies(url)
+    }
+
+    pub(crate) fn network(&self) -> Network {
+        match self {
+            Self::InMemory | Self::Server(_) | Self::ServerWithTies(_) => Network::Reliable,
+            Self::ServerWithOutage(_) => Network::FailsOnce,
+        }
     }
 }
 
@@ -76,6 +87,11 @@ async fn connect(program: &Program, setup: &Setup, history: &Arc<Mutex<History>>
     let url = match setup {
         Setup::InMemory => format!("memory://program-{}", program.seed),
         Setup::Server(url) | Setup::ServerWithTies(url) => url.clone(),
+        Setup::ServerWithOutage(server) => server.url(),
+    };
+    let proxy = match setup {
+        Setup::ServerWithOutage(server) => Some(Proxy::to(&**server)),
+        _ => None,
     };
     let builder = LockManager::builder()
         .url(url)
@@ -83,8 +99,11 @@ async fn connect(program: &Program, setup: &Setup, history: &Arc<Mutex<History>>
         .namespace(format!("program-{}:", program.seed));
     let mut managers = Vec::new();
     for index in 0..program.replicas.len() {
-        let connect = async || builder.clone().owner(format!("replica-{index}")).connect().await;
-        managers.push(when_available(connect).await);
+        let mut builder = builder.clone().owner(format!("replica-{index}"));
+        if let (0, Some(proxy)) = (index, &proxy) {
+            builder = builder.url(proxy.url()).outage_timeout(OUTAGE_TIMEOUT);
+        }
+        managers.push(when_available(async || builder.clone().connect().await).await);
     }
     let database = match setup {
         Setup::ServerWithTies(url) => Some(Database::new(url, program.seed)),
@@ -93,6 +112,7 @@ async fn connect(program: &Program, setup: &Setup, history: &Arc<Mutex<History>>
     let shared = Arc::new(Shared {
         history: Arc::clone(history),
         database,
+        proxy,
         clock: tokio::sync::Mutex::new(()),
     });
     (0..managers.len())

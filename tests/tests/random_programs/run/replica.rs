@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use lock_runtime::{LockManager, shield};
+use lock_tests::Proxy;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
@@ -35,6 +36,8 @@ pub(crate) struct Replica {
 pub(super) struct Shared {
     pub(super) history: Arc<Mutex<History>>,
     pub(super) database: Option<Database>,
+    /// Between the first replica and the server, if the program has an outage.
+    pub(super) proxy: Option<Proxy>,
     /// Held by the task that advances a paused clock.
     pub(super) clock: tokio::sync::Mutex<()>,
 }
@@ -62,7 +65,18 @@ impl Replica {
             Action::ForceRelease(key) => self.force_release(key).await,
             Action::RestartWorker => self.restart_worker.notify_one(),
             Action::Shutdown { grace } => self.shut_down(grace).await,
+            Action::Outage(length) => self.lose_server_for(length).await,
         }
+    }
+
+    async fn lose_server_for(&self, length: Duration) {
+        let proxy = self.shared.proxy.as_ref().expect("this setup has no outages");
+        self.history().note("the outage begins".to_owned());
+        proxy.refuse(true);
+        proxy.cut();
+        sleep(length).await;
+        proxy.refuse(false);
+        self.history().note("the outage ends".to_owned());
     }
 
     pub(super) async fn force_release(&self, key: char) {

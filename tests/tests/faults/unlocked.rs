@@ -1,0 +1,186 @@
+//! With `on_unavailable = "run"`, a call goes on without its lock while the server is away.
+
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::store::{LockStore, Ownership, StoreError};
+use lock_runtime::{Fence, Lease, LockError, LockManager, current, distributed_lock};
+use lock_tests::common::{LONG, held, ms};
+use lock_tests::traces::Traces;
+use lock_tests::{
+    Backend, Fixture, Proxy, SOON, TIMEOUT, Topology, each_topology, eventually, on_each_server, poll_until, within,
+};
+
+use crate::support::CALL_TIMEOUT;
+
+const RTT: Duration = ms(40);
+
+/// Returns the lease under which the body has run.
+#[distributed_lock(key = "prices", on_conflict = "retry", wait = "forever", on_unavailable = "run", manager = locks)]
+async fn refresh(locks: &LockManager) -> Result<Option<Lease>, LockError> {
+    Ok(current())
+}
+
+#[distributed_lock(key = "outer", on_unavailable = "run", manager = locks)]
+async fn around<T>(locks: &LockManager, body: impl Future<Output = Result<T, LockError>>) -> Result<T, LockError> {
+    body.await
+}
+
+fn begin_outage(fixture: &Fixture) {
+    for proxy in fixture.proxies() {
+        proxy.refuse(true);
+        proxy.cut();
+    }
+}
+
+async fn impatient(fixture: &Fixture) -> LockManager {
+    fixture.builder().outage_timeout(ms(200)).connect().await.unwrap()
+}
+
+#[tokio::test]
+async fn call_runs_unlocked_only_while_servers_are_away() {
+    each_topology(RTT, async |fixture| {
+        let locks = impatient(&fixture).await;
+        let is_locked = async || refresh(&locks).await.unwrap().is_some();
+        // On a busy machine, a reply that is late counts as an outage.
+        eventually("a call has its lock", TIMEOUT, is_locked).await;
+        begin_outage(&fixture);
+        assert!(!within(CALL_TIMEOUT, "the call", is_locked()).await);
+        fixture.proxies().iter().for_each(|proxy| proxy.refuse(false));
+        eventually("a call has its lock again", TIMEOUT, is_locked).await;
+    })
+    .await;
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn waiters_run_beside_holder_when_server_hangs(backend: Backend) {
+    let traces = Traces::default();
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
+    let fixture = Fixture::remote(backend.topology(), RTT).await;
+    let holder = fixture
+        .another_manager()
+        .lock("prices")
+        .ttl(LONG)
+        .acquire()
+        .await
+        .unwrap();
+    let locks = fixture.manager();
+    let mut waiters = pin!(join_all((0..20).map(|_| refresh(locks))));
+    let all_wait = async || locks.inspect("prices").await.unwrap().unwrap().waiters() == 20;
+    poll_until(&mut waiters, eventually("all calls wait", TIMEOUT, all_wait)).await;
+
+    fixture.proxies().iter().for_each(Proxy::freeze);
+    for lease in within(CALL_TIMEOUT + SOON, "the calls", waiters).await {
+        assert!(lease.unwrap().is_none());
+    }
+    assert!(holder.lease().is_held());
+    let warnings = traces.warnings("runs without its lock");
+    assert_eq!(warnings.len(), 1);
+    assert!(warnings[0].fields.get("function").ends_with("::refresh"));
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn conflict_and_shutdown_stay_errors(backend: Backend) {
+    let fixture = Fixture::of(backend).await;
+    let locks = fixture.manager();
+    let _held = fixture.another_manager().lock("outer").acquire().await.unwrap();
+    assert!(around(locks, async { Ok(()) }).await.unwrap_err().is_conflict());
+    locks.shutdown(Duration::ZERO).await;
+    assert!(matches!(refresh(locks).await, Err(LockError::ShutDown { .. })));
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn outage_of_nested_call_stays_error(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), RTT).await;
+    let locks = impatient(&fixture).await;
+    begin_outage(&fixture);
+    let mut runs = 0;
+    let body = async {
+        runs += 1;
+        locks.lock("inner").run(async {}).await
+    };
+    let error = around(&locks, body).await.unwrap_err();
+    assert_eq!(error.key().unwrap().as_str(), "inner");
+    assert_eq!(runs, 1);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn granted_lease_is_lost_as_usual(backend: Backend) {
+    #[distributed_lock(key = "report", ttl = "2s", on_unavailable = "run", manager = fixture.manager())]
+    async fn report(fixture: &Fixture) -> Result<(), LockError> {
+        begin_outage(fixture);
+        pending().await
+    }
+    let fixture = Fixture::remote(backend.topology(), RTT).await;
+    assert!(
+        within(TIMEOUT, "the loss", report(&fixture))
+            .await
+            .unwrap_err()
+            .is_lost()
+    );
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn other_attributes_keep_their_locks(backend: Backend) {
+    #[distributed_lock(key = "above", on_unavailable = "run", manager = away)]
+    #[distributed_lock(key = "order", manager = healthy)]
+    #[distributed_lock(key = "limit", permits = 2, on_unavailable = "run", manager = away)]
+    async fn ship(away: &LockManager, healthy: &LockManager) -> Result<Lease, LockError> {
+        assert!(held(healthy, "order").await);
+        Ok(current().unwrap())
+    }
+    let fixture = Fixture::remote(backend.topology(), RTT).await;
+    let away = impatient(&fixture).await;
+    begin_outage(&fixture);
+    let lease = ship(&away, &LockManager::in_memory()).await.unwrap();
+    assert_eq!(lease.key().as_str(), "order");
+    assert_eq!((lease.fence_of("above"), lease.fence_of("limit")), (None, None));
+    let error = ship(&away, &away).await.unwrap_err();
+    assert_eq!(error.key().unwrap().as_str(), "order");
+}
+
+#[tokio::test]
+async fn store_is_away_unless_its_error_is_permanent() {
+    struct Failing(fn(&'static str) -> StoreError);
+
+    impl LockStore for Failing {
+        async fn try_acquire(&self, _: &str, _: &str, _: Duration) -> Result<Option<Fence>, StoreError> {
+            Err(self.0("no lock"))
+        }
+
+        async fn renew(&self, _: &str, _: &str, _: Duration) -> Result<Ownership, StoreError> {
+            Err(self.0("no renewal"))
+        }
+
+        async fn release(&self, _: &str, _: &str) -> Result<Ownership, StoreError> {
+            Err(self.0("no release"))
+        }
+    }
+
+    let on = |store| {
+        let builder = LockManager::builder().store(store).outage_timeout(ms(200));
+        builder.connect_lazy().unwrap()
+    };
+    assert!(refresh(&on(Failing(StoreError::new))).await.unwrap().is_none());
+    assert!(refresh(&on(Failing(StoreError::permanent))).await.is_err());
+}
+
+#[tokio::test]
+async fn missing_permission_stays_error() {
+    let fixture = Fixture::remote(Topology::Redis, RTT).await;
+    let server = fixture.server().unwrap();
+    server.cli(&["ACL", "SETUSER", "default", "resetkeys"]);
+    assert!(refresh(fixture.manager()).await.unwrap_err().is_unavailable());
+
+    let server = lock_test_postgres::PostgresServer::start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    server.sql("REVOKE INSERT ON distributed_lock.holder FROM shop");
+    assert!(refresh(&locks).await.unwrap_err().is_unavailable());
+}

@@ -1,0 +1,35 @@
+//! When a call may go on without a lock, and what its body then sees.
+
+use lock_runtime::Lease;
+
+use crate::history::History;
+
+impl History {
+    /// Call this before a body starts. Forgets the locks that its call has gone on without.
+    pub(crate) fn find_missing_locks(&mut self, call: usize, current: Option<&Lease>) {
+        for lock in self.calls[call].locks.clone() {
+            if !lock.has("on_unavailable") || self.has_logged_grant(call, &lock.key) {
+                continue;
+            }
+            self.note(format!("call {call} goes on without {}", lock.key));
+            self.calls[call].locks.retain(|other| other.key != lock.key);
+            // With a real clock, a stall of the machine is an outage too.
+            self.check(self.has_real_clock, "only an outage lets a call go on without a lock");
+            self.check(
+                self.warnings("runs without its lock", &self.calls[call]) > 0,
+                "a run without a lock is a warning",
+            );
+            self.check(
+                current.is_none_or(|lease| lease.fence_of(&lock.key).is_none()),
+                "`current` has no fencing token for a missing lock",
+            );
+        }
+        if self.calls[call].locks.is_empty() {
+            let caller = self.calls[call].parent.map(|body| &self.bodies[body].lease);
+            self.check(
+                current.map(Lease::fence) == caller.map(Lease::fence),
+                "without a lock, `current` is the caller's lease",
+            );
+        }
+    }
+}
