@@ -7,6 +7,10 @@ use futures_util::future::{BoxFuture, try_join_all};
 use lock_runtime::{LockError, LockManager, LostReason};
 use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
 use lock_tests::{Fixture, Proxy, TIMEOUT, eventually, until_renewed, within};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use crate::support::*;
 
@@ -54,6 +58,47 @@ async fn call_to_hung_server_times_out_and_leaves_no_lock() {
         drop(hold(&locks, "b").await);
     })
     .await;
+}
+
+#[tokio::test]
+async fn cancel_request_stays_open_until_server_closes_it() {
+    /// The length and the code with which a cancel request begins.
+    const CANCEL_REQUEST: [u8; 8] = [0, 0, 0, 16, 4, 210, 22, 46];
+
+    let database = TestDatabase::new();
+    let proxy = Proxy::to_port(database.port());
+    let upstream = ("127.0.0.1", proxy.port());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = database.url_at(listener.local_addr().unwrap().port());
+    let (keep, mut cancel_requests) = mpsc::unbounded_channel();
+    let _forwarding = lock_tests::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let keep = keep.clone();
+            tokio::spawn(async move {
+                let mut head = [0; 8];
+                client.read_exact(&mut head).await?;
+                if head == CANCEL_REQUEST {
+                    keep.send(client).unwrap();
+                    return Ok(());
+                }
+                let mut server = TcpStream::connect(upstream).await?;
+                server.write_all(&head).await?;
+                copy_bidirectional(&mut client, &mut server).await.map(drop)
+            });
+        }
+    });
+    let locks = connect(&format!("{url}?sslmode=disable")).await;
+
+    proxy.freeze();
+    let (_, request) = tokio::join!(
+        unavailable(&locks),
+        within(TIMEOUT, "a cancel request", cancel_requests.recv())
+    );
+    proxy.thaw();
+    drop(hold(&locks, "b").await);
+    // This is longer than any other request waits for its reply.
+    let closed = timeout(5 * SECOND, request.unwrap().read_to_end(&mut Vec::new())).await;
+    assert!(closed.is_err(), "{closed:?}");
 }
 
 #[cfg(target_os = "linux")]

@@ -5,27 +5,43 @@ use std::future::ready;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::TryFutureExt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::timeout;
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{CancelToken, Client};
 
 use super::endpoint::Endpoint;
-use super::error::classify;
+use super::error::{classify, no_reply};
 use super::ssl_mode::Handshake;
 use crate::backend::net::stream::Stream;
-use crate::backend::{BackendFuture, BackendResult};
+use crate::backend::{Applied, BackendFuture, BackendResult};
+
+/// How long a cancel request waits for a server that hangs.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asks the server to cancel the running statement of `client`, and waits until the server has
 /// received the cancel request.
+///
+/// Once the request has its connection, it goes on even if this future is dropped. It cannot be
+/// taken back anyway, and PgBouncer before 1.19.1 relies on being the one to close that connection.
 pub(super) async fn cancel(client: &Client, endpoint: &Endpoint) -> BackendResult<()> {
     let stream = ClosedByServer(endpoint.open_stream().await?);
-    let handshake = Handshake(|stream: ClosedByServer<Box<dyn Stream>>| {
-        let secured = endpoint.encryption.handshake(stream.0);
-        secured.map_ok(ClosedByServer)
-    });
-    send(&client.cancel_token(), stream, handshake).await
+    let token = client.cancel_token();
+    let encryption = endpoint.encryption.clone();
+    let request = async move {
+        let handshake = Handshake(|stream: ClosedByServer<Box<dyn Stream>>| {
+            let secured = encryption.handshake(stream.0);
+            secured.map_ok(ClosedByServer)
+        });
+        send(&token, stream, handshake).await
+    };
+    match tokio::spawn(timeout(CONFIRMATION_TIMEOUT, request)).await {
+        Ok(Ok(confirmed)) => confirmed,
+        Ok(Err(_)) | Err(_) => Err(no_reply(Applied::Unknown)),
+    }
 }
 
 /// Returns the process id that the server reported at login. tokio-postgres has no getter for the
