@@ -31,6 +31,8 @@ pub struct Attribute {
     manager: Option<Arc<dyn AnyManager>>,
     #[cfg(feature = "once")]
     pub(crate) once: Option<Box<ResultSpec>>,
+    /// True if the value of a placeholder was empty.
+    has_empty_value: bool,
     /// The option `retry_delay`, if it is computed at run time.
     #[cfg(feature = "queue")]
     pub(crate) retry_delay: Option<Duration>,
@@ -89,6 +91,7 @@ impl Attribute {
             manager: None,
             #[cfg(feature = "once")]
             once: None,
+            has_empty_value: false,
             #[cfg(feature = "queue")]
             retry_delay: None,
         }
@@ -115,7 +118,10 @@ impl Attribute {
     /// macro needs only one method call for a template such as `"order:<id>"`.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = &mut self.last_key {
-            key.part(text, value);
+            key.text(text);
+            let before = key.0.as_str().len();
+            key.part("", value);
+            self.has_empty_value |= key.0.as_str().len() == before;
         }
     }
 
@@ -138,6 +144,24 @@ impl Attribute {
     pub fn reject_templates(&mut self, parameters: &[&str]) {
         let error = self.all_keys().find_map(|key| template_error("keys", key, parameters));
         self.invalid = error;
+    }
+
+    /// Makes the call fail if a placeholder was empty. A missing ID often arrives as an empty
+    /// string, and unrelated calls would then get each other's cached result.
+    #[cfg(feature = "once")]
+    pub(crate) fn reject_empty_values(&mut self) {
+        if self.has_empty_value
+            && let Some(key) = &self.last_key
+        {
+            let template = self.options.site.name;
+            let reason = format!(
+                "a placeholder's value is empty, so `once` could return the result of an unrelated call; give each \
+                 call its own ID, or, if that part is optional, import `lock_runtime::key` and write \
+                 `key = key!({template:?})`"
+            );
+            let key = key.0.shortened();
+            self.invalid = Some(Box::new(LockError::InvalidKey { key, reason }));
+        }
     }
 
     /// Sets the manager. The default is [`LockManager::current`].

@@ -124,7 +124,8 @@ pub enum LockError {
     /// any other manager with `manager = …` in the attribute.
     #[error("a lock manager is already installed; call `install` only once")]
     AlreadyInstalled,
-    /// The key is empty, too long, or reserved for this library.
+    /// The key is empty, too long, or reserved for this library. In an attribute with `once`, a key
+    /// is also invalid if the value of one of its placeholders is empty.
     #[error("{}: {reason}", invalid_key(.key))]
     #[non_exhaustive]
     InvalidKey {

@@ -85,6 +85,7 @@ impl Attribute {
     }
 
     fn set_once(&mut self, once: Once, read_back: ReadBack) {
+        self.reject_empty_values();
         self.once = Some(Box::new(ResultSpec {
             function: Some(Function {
                 path: self.options.site.function,

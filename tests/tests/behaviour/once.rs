@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, current, distributed_lock};
+use lock_runtime::{LockError, LockManager, current, distributed_lock, key};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, held, ms, soon};
 use lock_tests::{Fixture, spawn, within};
 use serde::Serialize;
@@ -371,6 +371,42 @@ async fn result_is_cached_even_if_nested_guard_outlives_body() {
         assert_eq!(second.run_once(DAY, async { Ok::<_, ()>(2) }).await.unwrap(), Ok(1));
         assert!(locks.inspect("job").await.unwrap().is_some());
         kept.unwrap().release().await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn empty_placeholder_is_refused_unless_key_is_expression() {
+    #[distributed_lock(key = "payment:<customer>:<id>", once = "24h", manager = locks)]
+    async fn pay(locks: &LockManager, customer: &str, id: &str) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[distributed_lock(key = "customer:<customer>", manager = locks)]
+    #[distributed_lock(key = "refund:<id>", once = "24h", manager = locks)]
+    async fn refund(locks: &LockManager, customer: &str, id: &str) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[distributed_lock(key = key!("payment:<customer>:<id>"), once = "24h", manager = locks)]
+    async fn as_advised(locks: &LockManager, customer: &str, id: &str) -> Result<String, LockError> {
+        Ok(current().unwrap().key().to_string())
+    }
+    each_backend_or_store(async |fixture| {
+        let locks = fixture.manager();
+        for (customer, id) in [("ann", ""), ("", "7")] {
+            let error = pay(locks, customer, id).await.unwrap_err();
+            assert!(matches!(error, LockError::InvalidKey { .. }), "{error:?}");
+            let advice = r#"`key = key!("payment:<customer>:<id>")`"#;
+            assert!(error.to_string().contains(advice), "{error}");
+        }
+        assert_eq!(as_advised(locks, "ann", "").await.unwrap(), "payment:ann:");
+
+        // The error comes before the upper lock is requested, whose own key may have an empty part.
+        let _held = locks.lock("customer:ann").acquire().await.unwrap();
+        assert!(matches!(
+            refund(locks, "ann", "").await,
+            Err(LockError::InvalidKey { .. })
+        ));
+        refund(locks, "", "7").await.unwrap();
     })
     .await;
 }
