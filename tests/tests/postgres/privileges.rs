@@ -1,20 +1,28 @@
 //! A role that lacks a privilege, or cannot see a table's rows, is told so.
 
-use lock_runtime::LockManager;
+use lock_runtime::jobs::{JobOutcome, PreparedJob};
 use lock_runtime::postgres::SCHEMA;
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
 use lock_tests::traces::Traces;
-use lock_tests::{TIMEOUT, eventually, poll_until, until_renewed};
+use lock_tests::{TIMEOUT, eventually, poll_until, until_renewed, within};
+use tokio_postgres::types::Type;
 
 use crate::support::*;
 
-/// Returns a server and the URL of a role that has only the guide's privileges.
-fn limited_role() -> (PostgresServer, String) {
+/// Returns a server with the schema, and the URL of a role that has no privileges.
+fn new_role() -> (PostgresServer, String) {
     let server = PostgresServer::start();
     server.sql("CREATE ROLE limited LOGIN; ALTER DEFAULT PRIVILEGES REVOKE ALL ON ROUTINES FROM PUBLIC");
     server.sql(SCHEMA);
-    server.sql(&grants_from_guide());
     let url = server.url().replace("shop@", "limited@");
+    (server, url)
+}
+
+/// Like [`new_role`], with the guide's privileges.
+fn limited_role() -> (PostgresServer, String) {
+    let (server, url) = new_role();
+    server.sql(&grants_from_guide());
     (server, url)
 }
 
@@ -26,6 +34,100 @@ async fn use_lock(locks: &LockManager) {
     until_renewed(guard.lease()).await;
     guard.release().await.unwrap();
     next.await.unwrap().release().await.unwrap();
+}
+
+#[distributed_lock(key = "granted", on_conflict = "queue", manager = locks)]
+async fn job(#[state] locks: &LockManager) -> Result<(), LockError> {
+    Ok(())
+}
+
+/// Uses a lock, a cached result, a tie, a job and a schedule.
+async fn use_everything(url: &str) {
+    let locks = connect(url).await;
+    use_lock(&locks).await;
+
+    for receipt in [1, 2] {
+        let paid = locks.lock("payment").run_once(LONG, async { Ok::<_, ()>(receipt) });
+        assert_eq!(paid.await.unwrap(), Ok(1));
+    }
+
+    let guard = hold(&locks, "tied").await;
+    let transaction = session(url, "BEGIN").await;
+    tie(&transaction, guard.lease()).await.unwrap();
+    let job = PreparedJob::new(job(&locks)).unwrap();
+    let enqueued = transaction
+        .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+        .await;
+    enqueued.unwrap();
+    guard.release().await.unwrap();
+    assert!(is_taken(&locks, "tied").await);
+    transaction.batch_execute("COMMIT").await.unwrap();
+    let done = async { assert_eq!(locks.queue().wait(job.ticket()).await.unwrap(), JobOutcome::Done) };
+    let worker = locks.worker().state(locks.clone());
+    within(TIMEOUT, "the job", worker.run_until(done)).await.unwrap();
+
+    let application = session(url, "").await;
+    let records = "SELECT count(*) FROM distributed_lock.expiring_value WHERE key LIKE '%report%'";
+    let recorded = eventually("the schedule's record", TIMEOUT, async || {
+        application.query_one(records, &[]).await.unwrap().get::<_, i64>(0) > 0
+    });
+    let schedule = locks.lock("report").every(SECOND, async |_| Ok::<_, LockError>(()));
+    poll_until(&mut Box::pin(schedule), recorded).await;
+}
+
+#[tokio::test]
+async fn printed_grants_are_those_of_guide() {
+    let (server, url) = limited_role();
+    server.sql("REVOKE INSERT ON distributed_lock.holder FROM limited");
+    let error = LockManager::connect(&url).await.unwrap_err();
+    assert_says(&error, "INSERT on distributed_lock.holder");
+    assert_eq!(printed(&error, "GRANT ").replace("; ", ";"), grants_from_guide());
+}
+
+#[tokio::test]
+async fn printed_grants_are_enough_for_everything() {
+    let (server, _) = new_role();
+    // This name needs quotes.
+    server.sql(r#"CREATE ROLE "Web-1" LOGIN; REVOKE SELECT ON pg_locks, pg_stat_activity FROM PUBLIC"#);
+    let url = server.url().replace("shop@", "Web-1@");
+    server.sql(&printed(&LockManager::connect(&url).await.unwrap_err(), "GRANT "));
+    use_everything(&url).await;
+}
+
+#[tokio::test]
+async fn printed_cure_for_row_level_security_is_enough_for_everything() {
+    let (server, url) = limited_role();
+    server.sql(&server.sql(
+        "SELECT format('ALTER TABLE distributed_lock.%s ENABLE ROW LEVEL SECURITY;', tablename)
+        FROM pg_tables WHERE schemaname = 'distributed_lock'",
+    ));
+    server.sql(&printed(&LockManager::connect(&url).await.unwrap_err(), "ALTER TABLE "));
+    use_everything(&url).await;
+}
+
+#[tokio::test]
+async fn check_that_cannot_run_refuses_nobody_and_stops_no_other_check() {
+    let (server, url) = new_role();
+    // This hides `pg_proc` and `pg_policy`, which only the checks read.
+    server.sql("REVOKE SELECT ON ALL TABLES IN SCHEMA pg_catalog FROM PUBLIC");
+    server.sql("GRANT SELECT ON pg_class, pg_namespace TO PUBLIC");
+    server.sql(&printed(&LockManager::connect(&url).await.unwrap_err(), "GRANT "));
+    use_everything(&url).await;
+}
+
+#[tokio::test]
+async fn hidden_catalog_that_is_needed_is_not_blamed_on_grants_of_guide() {
+    let server = PostgresServer::start();
+    // The first is needed to install the schema, and the second to log in.
+    for table in ["pg_proc", "pg_class"] {
+        server.sql(&format!("REVOKE SELECT ON {table} FROM PUBLIC"));
+        let error = LockManager::connect(server.url()).await.unwrap_err();
+        assert_says(&error, table);
+        assert_says(&error, "superuser");
+        assert!(!error.to_string().contains("GRANT statements"), "{error}");
+        server.sql(&format!("GRANT SELECT ON {table} TO shop"));
+        connect(&server.url()).await;
+    }
 }
 
 #[tokio::test]
@@ -46,8 +148,8 @@ async fn each_privilege_is_either_demanded_or_not_needed_for_locks() {
     for privilege in of_relations.lines().chain(others) {
         server.sql(&format!("REVOKE {privilege} FROM limited"));
         if let Err(error) = LockManager::connect(&url).await {
-            let text = error.to_string();
-            server.sql(text.split('`').find(|part| part.starts_with("GRANT ")).expect(&text));
+            assert_says(&error, "cannot take a lock");
+            server.sql(&format!("GRANT {privilege} TO limited"));
             demanded.push(privilege);
         }
     }

@@ -87,8 +87,25 @@ async fn schema_without_migration_is_refused() {
     session(&database.url(), SCHEMA).await;
     database.sql("SET search_path = distributed_lock; ALTER TABLE version DROP CONSTRAINT is_upgradable; UPDATE version SET version = 7, oldest_client = 2");
     let error = LockManager::connect(database.url()).await.unwrap_err();
-    assert_says(&error, "DROP SCHEMA distributed_lock CASCADE");
     assert_eq!(database.sql("SELECT version FROM distributed_lock.version"), "7");
+    session(&database.url(), &printed(&error, "DROP SCHEMA ")).await;
+    drop(hold(&connect(&database.url()).await, "a").await);
+}
+
+#[tokio::test]
+async fn script_repairs_function_with_unexpected_result() {
+    let database = TestDatabase::new();
+    let locks = connect(&database.url()).await;
+    let header = database.sql("SELECT pg_get_function_arguments('distributed_lock.inspect'::regproc)");
+    database.sql(&format!(
+        "CREATE OR REPLACE FUNCTION distributed_lock.inspect({header}) RETURNS jsonb RETURN '7'::jsonb"
+    ));
+    assert_says(
+        &locks.inspect("a").await.unwrap_err(),
+        "`lock_runtime::postgres::SCHEMA`",
+    );
+    session(&database.url(), SCHEMA).await;
+    assert!(locks.inspect("a").await.unwrap().is_none());
 }
 
 #[tokio::test]

@@ -45,6 +45,8 @@ async fn serializable_default_behind_pooler_is_left_alone_and_reported_once() {
         .split('`')
         .find(|part| part.starts_with("ALTER ROLE locks"))
         .unwrap();
+    let advised = printed(&warnings()[0].fields.get("message"), "ALTER ROLE ");
+    assert_eq!(advised.replace('…', "locks"), cure);
     server.sql("CREATE ROLE limited LOGIN IN ROLE shop; ALTER DATABASE shop SET default_transaction_isolation = 'serializable'");
     server.sql(&cure.replace("locks", "limited"));
     drop(hold(&connect(&pooler.url().replace("shop@", "limited@")).await, "c").await);

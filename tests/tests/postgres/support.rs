@@ -82,6 +82,14 @@ pub(crate) fn assert_says(error: &impl ToString, text: &str) {
     );
 }
 
+/// Returns the code in backticks that begins with `start`.
+#[track_caller]
+pub(crate) fn printed(message: &impl ToString, start: &str) -> String {
+    let message = message.to_string();
+    let mut code = message.split('`').skip(1).step_by(2);
+    code.find(|code| code.starts_with(start)).expect(&message).to_owned()
+}
+
 pub(crate) const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/postgres.md");
 
 /// Returns the guide's GRANT statements, for the role `limited`.

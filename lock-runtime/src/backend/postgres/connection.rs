@@ -293,9 +293,12 @@ impl Connection {
     /// Adds the likely cause if the login of an sqlx pool lacks a permission. sqlx does not reveal
     /// whether a pool has an `after_connect`.
     pub(super) fn explain(&self, mut failure: BackendError) -> BackendError {
-        if self.endpoint.is_from_sqlx_pool && failure.reason.ends_with(GRANT_ADVICE) {
-            failure.reason += "; the pool's `after_connect` is not run for locks, so if it sets a role, set that with \
-                               `PgConnectOptions::options([(\"role\", \"NAME\")])` instead";
+        const CAUSE: &str = "; the pool's `after_connect` is not run for locks, so if it sets a role, set that with \
+                             `PgConnectOptions::options([(\"role\", \"NAME\")])` instead";
+        // The error of a request during the login comes here twice.
+        let is_explained = failure.reason.ends_with(CAUSE);
+        if self.endpoint.is_from_sqlx_pool && failure.reason.contains(GRANT_ADVICE) && !is_explained {
+            failure.reason += CAUSE;
         }
         failure
     }

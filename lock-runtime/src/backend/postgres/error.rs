@@ -12,11 +12,14 @@ use crate::backend::BackendErrorKind::{Permanent, Transient};
 use crate::backend::net::tls;
 use crate::backend::{Applied, BackendError};
 
-/// The end of every message about a missing permission.
+/// A part of every message about a missing permission in our schema.
 pub(super) const GRANT_ADVICE: &str =
     "; give this role access with the GRANT statements in `lock_runtime::guide::postgres`";
 
-pub(super) const ROW_SECURITY_ADVICE: &str =
+/// The guide's statements do not help if an administrator has hidden a part of the catalog.
+const CATALOG_ADVICE: &str = "; that is a part of the system catalog, so have a superuser grant this role access to it";
+
+const ROW_SECURITY_ADVICE: &str =
     "; run `ALTER TABLE … DISABLE ROW LEVEL SECURITY`, or create a policy that allows this role everything";
 
 pub(super) fn classify(error: Error) -> BackendError {
@@ -25,6 +28,7 @@ pub(super) fn classify(error: Error) -> BackendError {
             let is_error = refusal.parsed_severity() == Some(Severity::Error);
             let (kind, advice) = match refusal.code().code() {
                 "42501" if refusal.message().contains("row-level security") => (Permanent, ROW_SECURITY_ADVICE),
+                "42501" if names_catalog(refusal.message()) => (Permanent, CATALOG_ADVICE),
                 "42501" => (Permanent, GRANT_ADVICE),
                 "25006" => (
                     Transient,
@@ -62,6 +66,12 @@ pub(super) fn classify(error: Error) -> BackendError {
     };
     failure.source = Some(error.into());
     failure
+}
+
+/// Looks at each word, because the message may be localized.
+fn names_catalog(message: &str) -> bool {
+    let mut words = message.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    words.any(|word| word.starts_with("pg_"))
 }
 
 /// Returns the message for a connection or TLS error, with advice if the cause is known.

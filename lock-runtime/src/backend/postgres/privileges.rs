@@ -1,52 +1,112 @@
 //! Checks that a role can take a lock, so that a service fails when it starts instead of in each
-//! call. Jobs and results need further privileges, which a service without them may lack.
+//! call. Jobs and results need further privileges, which a service without them may lack. So a role
+//! is refused only for what a lock needs, but is told how to get everything.
+
+use futures_util::future::join5;
 
 use super::connection::Connection;
-use super::error::{GRANT_ADVICE, ROW_SECURITY_ADVICE};
+use super::error::GRANT_ADVICE;
 use crate::backend::{BackendError, BackendResult};
 
-/// Selects the statements that grant what is missing, or NULL. It reads only the catalog, because
-/// the role may be unable to use the schema. The CASE keeps it from checking every routine of the
-/// database.
-const MISSING_GRANTS: &str = "SELECT string_agg(format('GRANT %s TO %I;', missing, current_user), ' ')
-    FROM pg_namespace n, LATERAL (
-        SELECT 'USAGE ON SCHEMA distributed_lock' WHERE NOT has_schema_privilege(n.oid, 'USAGE')
+/// What all features together need. The guide has the same list.
+const GRANTS: [&str; 4] = [
+    "USAGE ON SCHEMA distributed_lock",
+    "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA distributed_lock",
+    "USAGE, UPDATE ON ALL SEQUENCES IN SCHEMA distributed_lock",
+    "EXECUTE ON ALL ROUTINES IN SCHEMA distributed_lock",
+];
+
+/// The tables that a lock uses. The SQL function `require_rows` checks the rows of jobs and results
+/// when they are used.
+const LOCK_TABLES: [&str; 6] = ["version", "namespace", "holder", "waiter", "horizon", "expiring_value"];
+
+/// Selects the privileges on the schema and its tables that a lock needs and the role lacks. Like
+/// the other checks, it reads only the catalog, because the role may be unable to use the schema.
+const MISSING_ON_TABLES: &str = "SELECT missing FROM pg_namespace n, LATERAL (
+        SELECT 'USAGE on the schema' WHERE NOT has_schema_privilege(n.oid, 'USAGE')
         UNION ALL
-        SELECT format('%s ON %s distributed_lock.%s', string_agg(privilege, ', '),
-            CASE relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END, relname)
+        SELECT format('%s on distributed_lock.%s', privilege, relname)
         FROM (VALUES ('version', 'SELECT'), ('namespace', 'SELECT INSERT'),
                 ('holder', 'SELECT INSERT UPDATE DELETE'), ('waiter', 'SELECT INSERT UPDATE DELETE'),
                 ('horizon', 'SELECT INSERT UPDATE DELETE'), ('expiring_value', 'SELECT UPDATE DELETE'),
                 ('fence', 'UPDATE')) needed (name, privileges)
             JOIN pg_class c ON relname = name::name AND relnamespace = n.oid,
             unnest(string_to_array(privileges, ' ')) privilege
-        WHERE NOT has_table_privilege(c.oid, privilege) GROUP BY relname, relkind
-        UNION ALL
-        SELECT 'SELECT ON pg_catalog.' || name FROM unnest(ARRAY['pg_locks', 'pg_stat_activity']) name
-        WHERE NOT has_table_privilege('pg_catalog.' || name, 'SELECT')
-        UNION ALL
-        SELECT DISTINCT 'EXECUTE ON ALL ROUTINES IN SCHEMA distributed_lock' FROM pg_proc p
-        WHERE CASE WHEN pronamespace = n.oid AND proname NOT IN ('tie', 'enqueue')
-            THEN NOT has_function_privilege(p.oid, 'EXECUTE') END
-    ) grants (missing) WHERE nspname = 'distributed_lock'";
+        WHERE NOT has_table_privilege(c.oid, privilege)
+    ) privileges (missing) WHERE nspname = 'distributed_lock'";
 
-/// Selects the tables of locks whose rows are all hidden, or NULL. The SQL function `require_rows`
-/// checks those of jobs and results when they are used.
-const HIDDEN_TABLES: &str = "SELECT string_agg('distributed_lock.' || relname, ', ')
-    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-    WHERE nspname = 'distributed_lock' AND relname IN ('version', 'namespace', 'holder', 'waiter', 'horizon', 'expiring_value')
+/// The same for routines. The CASE keeps it from checking every routine of the database.
+const MISSING_ON_ROUTINES: &str = "SELECT 'EXECUTE on distributed_lock.' || proname FROM pg_proc p
+    WHERE CASE WHEN pronamespace = to_regnamespace('distributed_lock') AND proname NOT IN ('tie', 'enqueue')
+        THEN NOT has_function_privilege(p.oid, 'EXECUTE') END";
+
+/// Selects the parts of the catalog that a lock needs and an administrator has hidden.
+const HIDDEN_CATALOGS: &str =
+    "SELECT 'pg_catalog.' || name FROM unnest(ARRAY['pg_database', 'pg_locks', 'pg_stat_activity']) name
+    WHERE NOT has_table_privilege('pg_catalog.' || name, 'SELECT')";
+
+/// Selects the tables whose rows are all hidden.
+const HIDDEN_TABLES: &str = "SELECT relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE nspname = 'distributed_lock' AND relkind = 'r'
         AND row_security_active(c.oid) AND NOT EXISTS (SELECT FROM pg_policy, unnest(polroles) grantee
             WHERE polrelid = c.oid AND polpermissive AND polcmd IN ('*', 'r')
                 AND CASE grantee WHEN 0 THEN true ELSE pg_has_role(grantee, 'USAGE') END)";
 
 pub(super) async fn check(connection: &Connection) -> BackendResult<()> {
-    let query = format!("SELECT ARRAY[({MISSING_GRANTS}), ({HIDDEN_TABLES})]");
-    let reason = match &connection.select::<Vec<Option<String>>>(&query).await?[..] {
-        [Some(grants), _] => format!("this database role cannot take a lock until you run `{grants}`{GRANT_ADVICE}"),
-        [_, Some(tables)] => {
-            format!("row-level security hides all rows of {tables} from this role{ROW_SECURITY_ADVICE}")
+    let (role, on_tables, on_routines, catalogs, tables) = join5(
+        connection.select::<String>("SELECT quote_ident(current_user)"),
+        findings(connection, MISSING_ON_TABLES),
+        findings(connection, MISSING_ON_ROUTINES),
+        findings(connection, HIDDEN_CATALOGS),
+        findings(connection, HIDDEN_TABLES),
+    )
+    .await;
+    let on_catalogs: Vec<_> = catalogs.iter().map(|catalog| format!("SELECT on {catalog}")).collect();
+    if let Some(missing) = on_tables.iter().chain(&on_routines).chain(&on_catalogs).next() {
+        return Err(lacks_privilege(&role?, missing, &catalogs));
+    }
+    if tables.iter().any(|table| LOCK_TABLES.contains(&table.as_str())) {
+        return Err(sees_no_rows(&tables));
+    }
+    Ok(())
+}
+
+/// Returns the rows of one check. It finds nothing if it cannot run, because a role that may not
+/// read a part of the catalog can still have all that a lock needs.
+async fn findings(connection: &Connection, query: &str) -> Vec<String> {
+    match connection.select(&format!("SELECT ARRAY({query})")).await {
+        Ok(findings) => findings,
+        Err(failure) => {
+            tracing::debug!(reason = failure.reason, "skipped a check of PostgreSQL privileges");
+            Vec::new()
         }
-        _ => return Ok(()),
+    }
+}
+
+fn lacks_privilege(role: &str, missing: &str, hidden_catalogs: &[String]) -> BackendError {
+    let mut statements = GRANTS.map(|grant| format!("GRANT {grant} TO {role};")).to_vec();
+    for catalog in hidden_catalogs {
+        statements.push(format!("GRANT SELECT ON {catalog} TO {role};"));
+    }
+    let grantor = if hidden_catalogs.is_empty() {
+        "the owner of the schema"
+    } else {
+        "a superuser"
     };
-    Err(BackendError::permanent(reason))
+    BackendError::permanent(format!(
+        "this database role cannot take a lock, because it lacks {missing}{GRANT_ADVICE}: as {grantor}, run `{}`",
+        statements.join(" ")
+    ))
+}
+
+fn sees_no_rows(tables: &[String]) -> BackendError {
+    let names: Vec<_> = tables.iter().map(|table| format!("distributed_lock.{table}")).collect();
+    let disable = |name| format!("ALTER TABLE {name} DISABLE ROW LEVEL SECURITY;");
+    let statements: Vec<_> = names.iter().map(disable).collect();
+    BackendError::permanent(format!(
+        "row-level security hides all rows of {} from this role; run `{}`, or create policies that allow this role \
+         everything",
+        names.join(", "),
+        statements.join(" ")
+    ))
 }

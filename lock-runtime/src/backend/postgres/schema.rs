@@ -119,7 +119,7 @@ impl Schema<'_> {
         let refusal = error.as_db_error().map(|refusal| refusal.message().to_owned());
         let mut failure = classify(error);
         if let Some(refusal) = refusal
-            && failure.kind.is_final()
+            && failure.reason.contains(GRANT_ADVICE)
         {
             failure.reason = format!(
                 "the schema `distributed_lock` is missing or too old, and this database role cannot install it (cause: \
