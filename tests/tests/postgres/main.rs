@@ -14,6 +14,7 @@ mod copies;
 mod full_server;
 mod hand_off;
 mod horizons;
+mod hosts;
 mod like_psql;
 mod load;
 mod much_data;

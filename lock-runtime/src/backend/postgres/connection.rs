@@ -4,10 +4,9 @@
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use futures_util::future::{OptionFuture, try_join, try_join_all};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::future::{try_join, try_join_all};
 use futures_util::{FutureExt, TryFutureExt};
 use serde_json::Value;
 use tokio::task::JoinHandle;
@@ -21,12 +20,12 @@ use uuid::Uuid;
 
 use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
-use super::error::{GRANT_ADVICE, classify, no_reply, unreadable_reply};
+use super::error::{GRANT_ADVICE, classify, unreadable_reply};
 use super::statements::{Batch, STATEMENTS};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
 use crate::backend::net::writes::Writes;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
 
 /// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
@@ -45,16 +44,16 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     AND starts_with(query, 'CALL distributed_lock.run') AND query_start < now() - interval '50 ms')";
 
 /// Selects why the server cannot store locks (NULL if it can), whether the schema exists, the
-/// server process id and the default isolation level. It
-/// changes nothing, because others may use the session too.
+/// server process id, the default isolation level and when the server started. It changes nothing,
+/// because others may use the session too.
 const CHECK_SERVER: &str = "SELECT CASE
     WHEN version() ~ 'PGlite|Emscripten' THEN 'this server is PGlite, whose clients all share one session, so it cannot keep their transactions apart; use a PostgreSQL server, or the URL `memory://`'
-    WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; point the URL at the primary'
-    WHEN current_setting('transaction_read_only')::bool THEN 'this PostgreSQL session is read-only; point the URL at the primary, and turn `default_transaction_read_only` off for this user'
+    WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; if the URL lacks the primary, add it'
+    WHEN current_setting('transaction_read_only')::bool THEN 'this PostgreSQL session is read-only; if this server is the primary, turn `default_transaction_read_only` off for this user'
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
     WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'the encoding of this database cannot represent all lock keys; use a database with the encoding UTF8'
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
-    pg_backend_pid(), current_setting('default_transaction_isolation')";
+    pg_backend_pid(), current_setting('default_transaction_isolation'), pg_postmaster_start_time()";
 
 /// A connection to the primary. Closed on drop.
 pub(super) struct Connection {
@@ -68,12 +67,15 @@ pub(super) struct Connection {
     pub(super) is_serializable: bool,
     /// The latency of a query that does not wait for the disk, measured at login.
     pub(super) round_trip: Duration,
+    /// When the server started, which tells servers apart. A promoted standby has the
+    /// `system_identifier` of its former primary, and a pooler hides the address.
+    pub(super) server_start: SystemTime,
     /// The id of the server process that handled the first query (`pg_backend_pid()`).
     process: i32,
     /// The prepared [`STATEMENTS`]. Unset behind a pooler, where each transaction may run in a
     /// different server session.
     prepared: OnceLock<Vec<Statement>>,
-    endpoint: Endpoint,
+    pub(super) endpoint: Endpoint,
     writes: Arc<Writes>,
     topics: Arc<Subscriptions>,
     /// True if the server has warned that a commit did not wait for its synchronous standby.
@@ -89,38 +91,12 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Connects to all endpoints concurrently, and returns the first connection that reaches a
-    /// primary.
+    /// Logs in. Fails if the server cannot store locks, for example because it is a standby.
     pub(super) async fn open(
-        endpoints: &[Endpoint],
+        endpoint: &Endpoint,
+        login: Option<&Login>,
         topics: &Arc<Subscriptions>,
-        longest: Duration,
     ) -> BackendResult<Self> {
-        // Fetch the credentials once, because all endpoints share the callback. The callback has
-        // its own timeout.
-        let login = OptionFuture::from(endpoints.first().map(Endpoint::login)).await;
-        let login = login.transpose()?.flatten();
-        let mut attempts = FuturesUnordered::new();
-        for endpoint in endpoints {
-            let limit = longest.min(endpoint.connect_timeout.unwrap_or(longest));
-            let open = Self::open_one(endpoint, login.as_ref(), topics);
-            attempts.push(async move {
-                endpoint.until_resolved().await;
-                timeout(limit, open).await
-            });
-        }
-        let mut reported = no_reply(Applied::No);
-        while let Some(attempt) = attempts.next().await {
-            match attempt {
-                Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(failure)) if !reported.kind.is_final() => reported = failure,
-                Ok(Err(_)) | Err(_) => {}
-            }
-        }
-        Err(reported)
-    }
-
-    async fn open_one(endpoint: &Endpoint, login: Option<&Login>, topics: &Arc<Subscriptions>) -> BackendResult<Self> {
         let writes = Arc::<Writes>::default();
         let (client, mut messages) = endpoint.log_in(login, &writes).await?;
         let is_unconfirmed = Arc::<AtomicBool>::default();
@@ -175,6 +151,7 @@ impl Connection {
             is_pooled,
             is_serializable: is_pooled && isolation == "serializable",
             round_trip,
+            server_start: row.try_get(4).map_err(classify)?,
             process,
             prepared: OnceLock::new(),
             client,

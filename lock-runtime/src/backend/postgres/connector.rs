@@ -9,13 +9,12 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, OPEN_TIMEOUT};
-use super::endpoint::Endpoint;
 use super::error::no_reply;
+use super::hosts::Hosts;
 use super::lock_requests::Request;
 use super::statements::Batch;
 use super::subscriptions::Subscriptions;
 use super::{privileges, schema};
-use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendError, BackendResult};
 use crate::background::clock::Clock;
 use crate::background::log_throttle::LogThrottle;
@@ -24,13 +23,12 @@ use crate::sync::Mutex;
 
 #[derive(Default)]
 pub(super) struct Connector {
-    pub(super) endpoints: Vec<Endpoint>,
-    /// The endpoints of the setting `notifications_url`, which lets the listener bypass a
+    pub(super) hosts: Arc<Hosts>,
+    /// The hosts of the setting `notifications_url`, which lets the listener bypass a
     /// connection pooler.
-    pub(super) direct: Option<Vec<Endpoint>>,
+    pub(super) direct: Option<Hosts>,
     /// `None` for the CLI's manager, which does not install the schema or register a namespace.
     pub(super) namespace: Option<String>,
-    pub(super) resolver: Resolver,
     pub(super) topics: Arc<Subscriptions>,
     pub(super) background: RuntimeRef,
     /// Counts reconnects. A reconnect may mean a failover that lost locks, so the manager renews
@@ -52,8 +50,7 @@ impl Connector {
         if self.has_connected.load(Ordering::Relaxed) {
             return Duration::ZERO;
         }
-        let timeout = self.endpoints.first().and_then(|endpoint| endpoint.connect_timeout);
-        timeout.unwrap_or_default()
+        self.hosts.connect_timeout().unwrap_or_default()
     }
 
     pub(super) async fn connect(&self) -> BackendResult<Connection> {
@@ -64,7 +61,7 @@ impl Connector {
         let longest = OPEN_TIMEOUT
             .max(latency.unwrap_or_default() * 9)
             .max(self.first_timeout());
-        let open = |timeout| Connection::open(&self.endpoints, &self.topics, timeout);
+        let open = |timeout| self.hosts.connect(&self.topics, timeout);
         // If the first attempt is slow, start a second one, because the first may have begun during
         // an outage. Keep the first running too, because the server may just be slow.
         let second = async {

@@ -1,5 +1,6 @@
 //! The servers of a `postgres://` URL, and the login to each.
 
+use std::fmt;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -214,13 +215,18 @@ impl Endpoint {
 
     fn unreachable(&self, error: io::Error) -> BackendError {
         let message = format!(
-            "cannot connect to PostgreSQL at {}:{}; check that the server is running and that the URL has the right \
-             host and port",
-            self.address, self.port
+            "cannot connect to PostgreSQL at {self}; check that the server is running and that the URL has the right \
+             host and port"
         );
         let mut failure = BackendError::transient(with_cause(&message, &error));
         failure.source = Some(error.into());
         failure
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.address, self.port)
     }
 }
 

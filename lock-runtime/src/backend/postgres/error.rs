@@ -32,7 +32,8 @@ pub(super) fn classify(error: Error) -> BackendError {
                 "42501" => (Permanent, GRANT_ADVICE),
                 "25006" => (
                     Transient,
-                    "; point the URL at the primary, and turn `default_transaction_read_only` off for this user",
+                    "; if this outlasts a failover, check that the URL has the primary, and that \
+                     `default_transaction_read_only` is off for this user",
                 ),
                 "53100" => (Transient, "; free up disk space on the server"),
                 "53300" => (

@@ -10,8 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, OPEN_TIMEOUT, PROBE_CHANNEL};
 use super::connector::Connector;
-use super::endpoint::Endpoint;
 use super::error::{classify, no_reply};
+use super::hosts::Hosts;
 use super::lock_requests::Request;
 use super::pool::{Kind, Pool};
 use crate::backend::{Applied, BackendResult};
@@ -31,7 +31,7 @@ const MAX_PROBE_DELAY: Duration = Duration::from_secs(600);
 /// Receives notifications until the future is dropped.
 pub(super) async fn run(connector: Arc<Connector>, pool: Arc<Pool>) {
     let listener = Listener { connector, pool };
-    let Some(endpoints) = &listener.connector.direct else {
+    let Some(hosts) = &listener.connector.direct else {
         listener.follow_renewals().await;
         return tracing::info!(
             "PostgreSQL is behind a pooler, so waiting calls poll for the lock; to avoid polling, set \
@@ -41,7 +41,7 @@ pub(super) async fn run(connector: Arc<Connector>, pool: Arc<Pool>) {
     loop {
         // Until the second URL has delivered a notification, behave as if there were none.
         let connection = tokio::select! {
-            connection = listener.open_direct(endpoints) => connection,
+            connection = listener.open_direct(hosts) => connection,
             never = listener.follow_renewals().then(|()| pending()) => never,
         };
         listener.listen_directly(connection).await;
@@ -113,7 +113,7 @@ impl Listener {
     }
 
     /// Returns a connection to `notifications_url` on which a notification has arrived.
-    async fn open_direct(&self, endpoints: &[Endpoint]) -> Connection {
+    async fn open_direct(&self, hosts: &Hosts) -> Connection {
         let mut after_failure = reconnect_backoff();
         let mut after_silence = JitteredBackoff::new(MIN_PROBE_DELAY, MAX_PROBE_DELAY);
         let mut reported = None;
@@ -123,7 +123,7 @@ impl Listener {
                 sleep(after_failure.next()).await;
                 continue;
             };
-            let (problem, reason, delay) = match self.probe_direct(endpoints, sender).await {
+            let (problem, reason, delay) = match self.probe_direct(hosts, sender).await {
                 Ok(Some(connection)) => return connection,
                 Ok(None) => (
                     "`notifications_url` delivers no notifications, so it is not used; point it at the database of \
@@ -146,8 +146,8 @@ impl Listener {
 
     /// Returns `None` if a test notification does not arrive. It is sent through the main URL,
     /// because a session gets its own ones even behind a pooler, or in the wrong database.
-    async fn probe_direct(&self, endpoints: &[Endpoint], sender: Arc<Connection>) -> BackendResult<Option<Connection>> {
-        let connection = Connection::open(endpoints, &self.connector.topics, OPEN_TIMEOUT * 2).await?;
+    async fn probe_direct(&self, hosts: &Hosts, sender: Arc<Connection>) -> BackendResult<Option<Connection>> {
+        let connection = hosts.connect(&self.connector.topics, OPEN_TIMEOUT * 2).await?;
         listen(&connection, PROBE_CHANNEL).await?;
         in_time(sender.send_probe_to(&connection))
             .await

@@ -5,6 +5,7 @@ mod connection;
 mod connector;
 mod endpoint;
 mod error;
+mod hosts;
 #[cfg(feature = "queue")]
 mod job_requests;
 #[cfg(feature = "queue")]
@@ -34,6 +35,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::connector::Connector;
 use self::endpoint::Endpoint;
+use self::hosts::Hosts;
 use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
 use self::pool::{Kind, PendingReply, Pool};
 use self::statements::Encoded;
@@ -149,11 +151,12 @@ impl PostgresBackend {
             endpoint.is_from_sqlx_pool = pool_credentials.is_some();
         }
         let direct = settings.notifications_url.as_deref().map(parse).transpose();
+        let direct = direct.map_err(|error| invalid_option("notifications_url", error.to_string()))?;
+        let hosts = |endpoints| Hosts::new(endpoints, &settings.resolver);
         let connector = Arc::new(Connector {
-            endpoints,
-            direct: direct.map_err(|error| invalid_option("notifications_url", error.to_string()))?,
+            hosts: Arc::new(hosts(endpoints)),
+            direct: direct.map(hosts),
             namespace: (!settings.is_operator).then(|| settings.namespace.clone()),
-            resolver: settings.resolver.clone(),
             ..Connector::default()
         });
         let database = Database {

@@ -29,9 +29,9 @@ use self::queue::Queued;
 use super::connection::Connection;
 use super::connector::Connector;
 use super::error::{no_reply, unreadable_reply};
+use super::hosts::Hosts;
 use super::json;
 use super::statements::Encoded;
-use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, BackendResult, runtime_ended};
 use crate::background::runtime::Deadline;
 
@@ -60,7 +60,7 @@ pub(super) enum Kind {
 /// A handle to await the reply to a request that is queued in a [`Pool`] or running on the
 /// server.
 pub(crate) struct PendingReply {
-    resolver: Resolver,
+    hosts: Arc<Hosts>,
     deadline: Deadline,
     /// See [`Queued::is_taken`].
     is_taken: Arc<AtomicBool>,
@@ -96,7 +96,7 @@ impl Pool {
         };
         requests.send(request).map_err(|_| runtime_ended())?;
         Ok(PendingReply {
-            resolver: self.connector.resolver.clone(),
+            hosts: Arc::clone(&self.connector.hosts),
             deadline,
             is_taken,
             reply,
@@ -133,7 +133,7 @@ impl PendingReply {
             return Err(no_reply(Applied::Unknown));
         }
         let mut failure = no_reply(Applied::NotSent);
-        if let Some(reason) = self.resolver.slow_lookup() {
+        if let Some(reason) = self.hosts.reason_for_delay() {
             failure.reason = reason;
         }
         Err(failure)

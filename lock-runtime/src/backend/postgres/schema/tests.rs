@@ -33,7 +33,7 @@ fn next_script() -> String {
 
 async fn session(url: &str, statements: &str) -> Connection {
     let endpoints = Endpoint::parse(url, &BackendSettings::default()).unwrap();
-    let connection = Connection::open(&endpoints, &Arc::default(), TIMEOUT).await.unwrap();
+    let connection = Connection::open(&endpoints[0], None, &Arc::default()).await.unwrap();
     connection.client.batch_execute(statements).await.unwrap();
     connection
 }

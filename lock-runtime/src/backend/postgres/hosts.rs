@@ -1,0 +1,163 @@
+//! [`Hosts`]: finds the one primary among the hosts of a URL.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::OptionFuture;
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::connection::Connection;
+use super::endpoint::Endpoint;
+use super::error::{is_server_full, no_reply, wrong_part};
+use super::subscriptions::Subscriptions;
+use crate::backend::net::resolver::Resolver;
+use crate::backend::{Applied, BackendError, BackendResult};
+use crate::sync::Mutex;
+
+/// How long the other hosts have to answer after the first primary. A failover takes this much
+/// longer if the former primary hangs.
+const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
+
+const FAILOVER_ADVICE: &str = "; during a failover, this lasts until a standby is promoted";
+
+#[derive(Default)]
+pub(super) struct Hosts {
+    endpoints: Vec<Endpoint>,
+    resolver: Resolver,
+    /// The [`Connection::server_start`] of the last connection.
+    last_server: Mutex<Option<SystemTime>>,
+    /// For each endpoint, why it has given no connection. Empty once a primary has answered. It is
+    /// shared, because a login to a host that hangs outlasts the callers that need the reasons.
+    reasons: Mutex<Vec<String>>,
+}
+
+/// The index of an endpoint, and the result of the login there.
+type Answer = (usize, BackendResult<Connection>);
+
+impl Hosts {
+    pub(super) fn new(endpoints: Vec<Endpoint>, resolver: &Resolver) -> Self {
+        Self {
+            endpoints,
+            resolver: resolver.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the parameter `connect_timeout`, which all hosts share.
+    pub(super) fn connect_timeout(&self) -> Option<Duration> {
+        self.endpoints.first()?.connect_timeout
+    }
+
+    /// Logs in to all hosts concurrently, and returns a connection to the primary. Each login gets
+    /// at most `longest`.
+    pub(super) async fn connect(&self, topics: &Arc<Subscriptions>, longest: Duration) -> BackendResult<Connection> {
+        // Fetch the credentials once, because all endpoints share the callback. The callback has
+        // its own timeout.
+        let login = OptionFuture::from(self.endpoints.first().map(Endpoint::login)).await;
+        let login = login.transpose()?.flatten();
+        let limit = longest.min(self.connect_timeout().unwrap_or(longest));
+        let mut answers = FuturesUnordered::new();
+        for (index, endpoint) in self.endpoints.iter().enumerate() {
+            let open = Connection::open(endpoint, login.as_ref(), topics);
+            answers.push(async move {
+                endpoint.until_resolved().await;
+                let answer = timeout(limit, open).await;
+                (index, answer.unwrap_or_else(|_| Err(no_reply(Applied::No))))
+            });
+        }
+        let first = self.first_primary(&mut answers).await?;
+        let connection = self.only_primary(first, &mut answers).await?;
+        *self.last_server.lock() = Some(connection.server_start);
+        Ok(connection)
+    }
+
+    /// Says what delays a login, for the error of a caller that has timed out.
+    pub(super) fn reason_for_delay(&self) -> Option<String> {
+        match (self.list_reasons(), self.resolver.slow_lookup()) {
+            (Some(reasons), Some(lookup)) => Some(format!("{reasons}; {lookup}")),
+            (Some(reasons), None) => Some(reasons + FAILOVER_ADVICE),
+            (None, lookup) => lookup,
+        }
+    }
+
+    async fn first_primary(&self, answers: &mut (impl Stream<Item = Answer> + Unpin)) -> BackendResult<Connection> {
+        self.update_reasons(|_| {});
+        let mut failures = Vec::new();
+        while let Some((index, answer)) = answers.next().await {
+            match answer {
+                Ok(connection) => {
+                    self.reasons.lock().clear();
+                    return Ok(connection);
+                }
+                Err(failure) => {
+                    self.update_reasons(|reasons| reasons[index].clone_from(&failure.reason));
+                    failures.push(failure);
+                }
+            }
+        }
+        // Callers decide by the kind and the source whether to try again, so keep those of a host
+        // that has rejected the login.
+        let is_rejected = |failure: &BackendError| wrong_part(failure).is_some() || is_server_full(failure);
+        let rank = |failure: &BackendError| (failure.kind.is_final(), is_rejected(failure));
+        let reported = failures.into_iter().max_by_key(rank);
+        let mut reported = reported.unwrap_or_else(|| no_reply(Applied::No));
+        if let Some(reasons) = self.list_reasons() {
+            reported.reason = reasons;
+            if !reported.kind.is_final() && !is_rejected(&reported) {
+                reported.reason += FAILOVER_ADVICE;
+            }
+        }
+        Err(reported)
+    }
+
+    /// Fails if another primary answers soon after `first`, because each would grant every lock.
+    ///
+    /// The server of the last connection is used as soon as it answers, first or not. Refusing it
+    /// would cost leases and protect nothing, because the manager's other sessions stay there.
+    async fn only_primary(
+        &self,
+        first: Connection,
+        answers: &mut (impl Stream<Item = Answer> + Unpin),
+    ) -> BackendResult<Connection> {
+        let is_known = |connection: &Connection| *self.last_server.lock() == Some(connection.server_start);
+        if is_known(&first) {
+            return Ok(first);
+        }
+        let deadline = Instant::now() + SECOND_PRIMARY_TIMEOUT;
+        while let Ok(Some((_, answer))) = timeout_at(deadline, answers.next()).await {
+            match answer {
+                Ok(second) if is_known(&second) => return Ok(second),
+                Ok(second) if second.server_start != first.server_start => return Err(two_primaries(&first, &second)),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(first)
+    }
+
+    /// A host counts as silent until `update` gives it another reason.
+    fn update_reasons(&self, update: impl FnOnce(&mut [String])) {
+        let mut reasons = self.reasons.lock();
+        reasons.resize_with(self.endpoints.len(), || no_reply(Applied::No).reason);
+        update(&mut reasons);
+    }
+
+    /// Returns `None` if a primary has answered, or if the only host's error says it all.
+    fn list_reasons(&self) -> Option<String> {
+        let reasons = self.reasons.lock();
+        if reasons.len() < 2 {
+            return None;
+        }
+        let hosts = self.endpoints.iter().zip(reasons.iter());
+        let list: Vec<_> = hosts.map(|(host, reason)| format!("[{host}: {reason}]")).collect();
+        Some(format!("no host in the URL is a usable primary: {}", list.join(" ")))
+    }
+}
+
+fn two_primaries(first: &Connection, second: &Connection) -> BackendError {
+    BackendError::transient(format!(
+        "the PostgreSQL servers at {} and {} are both primaries, so each would grant the same lock; stop the one that \
+         a failover has replaced, or remove it from the URL",
+        first.endpoint, second.endpoint
+    ))
+}
