@@ -144,6 +144,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             written.accesses.is_empty() && !roots.is_empty() && used.iter().any(|name| plain(name) == written.root);
         item.binds(&written.root) && !is_hash_tag && !roots.contains(&written.root.as_str())
     };
+    // `key!` accepts braces only beside a placeholder.
+    let for_literal_text = if roots.is_empty() { "Key::from" } else { "key!" };
     let texts = parts.iter().enumerate().filter_map(|(position, part)| match part {
         Part::Literal(text) => Some((position, text.as_str())),
         Part::Placeholder(_) => None,
@@ -154,7 +156,7 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
         .map(|(written, Placeholder { text, .. })| {
             format!(
                 "`{written}` is not a placeholder, so all values of `{text}` would share one lock: write \
-                 `<{text}>`. If you want this literal text, build the key with `format!`"
+                 `<{text}>`. If you want this literal text, pass the string to `lock_runtime::{for_literal_text}`"
             )
         })
         .collect()

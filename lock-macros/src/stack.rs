@@ -100,6 +100,8 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
     let error = |args: &Args| args.error.as_ref().map(|given| given.at.to_string());
     let policy = args.policy();
     let is_below_once = any(&|upper| upper.has("once"));
+    let limits_own_queue =
+        args.has("permits") && any(&|upper| upper.policy() == Policy::Queue && has_same_lock(upper, args));
     let rules = [
         (
             "compensate",
@@ -150,7 +152,14 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
         ),
         (
             "key",
-            any(&|upper| has_same_lock(upper, args)),
+            limits_own_queue,
+            "jobs with the same key run one after the other, so `permits` needs another key than `\"queue\"`: give the \
+             top attribute a key that differs for each job, as in `key = \"export:<id>\"`, and this one a key that the \
+             jobs share, as in `key = \"exports\"`",
+        ),
+        (
+            "key",
+            !limits_own_queue && any(&|upper| has_same_lock(upper, args)),
             "an attribute above already locks this key: write all of its options in one attribute",
         ),
     ];

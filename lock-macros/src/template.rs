@@ -103,7 +103,8 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
     let malformed = |why: &str| {
         format!(
             "`<{text}>` {why}: write a parameter, a field or a method call without arguments, as in `<id>`, \
-             `<order.id>` or `<self.name()>`; for anything else, use `key = format!(...)`"
+             `<order.id>` or `<self.name()>`; for anything else, pass a variable to `lock_runtime::key!`, as in \
+             `key = {{ let id = id.trim_matches('*'); key!(\"order:<id>\") }}`"
         )
     };
     let mut steps = text.split('.');

@@ -3,6 +3,7 @@
 
 #![allow(clippy::expect_used, reason = "a test may")]
 
+use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -90,6 +91,26 @@ fn each_case_has_declared_number_of_errors() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// An example that no program follows may not compile, or may lock the wrong key.
+#[test]
+fn each_example_in_a_message_is_followed_by_a_program() {
+    let compact = |code: &str| code.split_whitespace().collect::<String>();
+    let program = compact(include_str!("ok/advice.rs"));
+    // These stand for the user's own code.
+    let is_pattern = |example: &str| ["…", "...", "name:<"].iter().any(|part| example.contains(part));
+    let mut untried = BTreeSet::new();
+    for fixture in fixtures() {
+        let messages = fs::read_to_string(fixture.with_extension("stderr")).unwrap_or_default();
+        let examples = messages.split("as in `").skip(1);
+        for example in examples.filter_map(|rest| rest.split('`').next()) {
+            if !is_pattern(example) && !program.contains(&compact(example)) {
+                untried.insert(example.to_owned());
+            }
+        }
+    }
+    assert!(untried.is_empty(), "add these to `ok/advice.rs`: {untried:#?}");
 }
 
 #[test]

@@ -236,13 +236,13 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
     later.map_or_else(Span::call_site, Ident::span)
 }
 
+const ONCE_WITH_LIST: &str = "`once` needs a single key, not a list: move `once`, and any `fingerprint` or `formerly`, \
+    to a second attribute above this one, as in \
+    `#[distributed_lock(key = \"transfer:<request_id>\", on_conflict = \"retry\", once = \"24h\")]`";
+
 /// The pairs of options that cannot be combined, with their error messages.
 const EXCLUSIVE: [([&str; 2], &str); 13] = [
-    (
-        ["once", "keys"],
-        "`once` needs a single key, not a list: move `once` to a second attribute above this one, as in \
-         `#[distributed_lock(key = \"transfer:<request_id>\", once = \"24h\")]`",
-    ),
+    (["once", "keys"], ONCE_WITH_LIST),
     (
         ["on_conflict", "keys"],
         "`on_conflict = \"queue\"` needs one key, because jobs are ordered per key: replace `keys` with a single `key`, or write `on_conflict = \"retry\"`",
@@ -251,11 +251,7 @@ const EXCLUSIVE: [([&str; 2], &str); 13] = [
         ["shared", "permits"],
         "`shared` allows any number of holders, but `permits` limits their number: remove one of them",
     ),
-    (
-        ["once", "key"],
-        "`once` needs a single key, not a list: move `once` to a second attribute above this one, as in \
-         `#[distributed_lock(key = \"transfer:<request_id>\", once = \"24h\")]`",
-    ),
+    (["once", "key"], ONCE_WITH_LIST),
     (
         ["once", "on_conflict"],
         "`once` cannot be combined with `on_conflict = \"queue\"`, because a queued call has no result to cache: \
@@ -297,7 +293,9 @@ const EXCLUSIVE: [([&str; 2], &str); 13] = [
     (
         ["on_conflict", "permits"],
         "`on_conflict = \"queue\"` cannot be combined with `permits`, because jobs with the same key run one after the other: write \
-         `on_conflict = \"retry\"`, or move `permits` to a second attribute below this one",
+         `on_conflict = \"retry\"`. Or, to run several jobs at a time, give this attribute a key that differs for each \
+         job, as in `key = \"export:<id>\"`, and move `permits` to a second attribute below it, as in \
+         `#[distributed_lock(key = \"exports\", permits = 4, on_conflict = \"retry\")]`",
     ),
 ];
 

@@ -22,8 +22,8 @@ pub fn keys<Kind, L: KeyList<Kind>>(list: L) -> Vec<Key> {
     message = "`{Self}` is not a list of lock keys",
     label = "`keys` takes a `Vec`, slice, array, set, `Option` or iterator whose items are `Key`, `String` or `&str`",
     note = "if the expression is a `Result`, add `?` after it to propagate the error",
-    note = "if the items have another type, convert them to strings, as in \
-        `keys = ids.iter().map(|id| format!(\"order:{{id}}\"))`",
+    note = "if the items have another type, build their keys with `lock_runtime::key!`, as in \
+        `keys = ids.iter().map(|id| key!(\"order:<id>\"))`",
     note = "for a single key, write `key = …` in place of `keys = …`"
 )]
 pub trait KeyList<Kind> {

@@ -119,7 +119,7 @@ pub(super) fn template_error(option: &'static str, key: &Key, parameters: &[&str
     // The reason quotes no part of the key, so that the key can be redacted.
     let reason = "a placeholder is not expanded in the value of an expression, so all calls would share one lock: \
                   write the template in the attribute, as in `key = \"name:<parameter>\"`, or pass the parameter \
-                  to a function that builds the key";
+                  to a function that builds the key with `key!`";
     let is_template = roots.any(|root| parameters.contains(&root));
     is_template.then(|| Box::new(LockError::invalid_option(Some(key), option, reason)))
 }

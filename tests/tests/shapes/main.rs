@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::todo, reason = "a test may")]
 
+#[path = "../../ui/ok/advice.rs"]
+mod advice;
 mod body;
 mod compensation;
 mod drop_order;

@@ -185,6 +185,7 @@ fn worker_warns_about_each_function_with_missing_state() {
         warnings
             .iter()
             .map(|warning| warning.fields.to_string())
+            .filter(|text| !text.contains("advice::"))
             .collect::<Vec<_>>()
     };
     let all = lacking(locks.worker());

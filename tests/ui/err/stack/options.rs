@@ -1,4 +1,4 @@
-//! errors: 9
+//! errors: 10
 
 use lock_runtime::{LockError, distributed_lock};
 
@@ -53,6 +53,12 @@ async fn same_key() -> Result<(), LockError> {
 #[distributed_lock(key = "a", on_conflict = "queue")]
 #[distributed_lock(key = "b", on_conflict = "retry", once = "1h")]
 async fn once_below_queue() -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "a", on_conflict = "queue")]
+#[distributed_lock(key = "a", on_conflict = "retry", permits = 2)]
+async fn permits_on_the_key_of_the_queue() -> Result<(), LockError> {
     Ok(())
 }
 
