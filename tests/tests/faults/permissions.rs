@@ -191,6 +191,38 @@ async fn permission_error_lists_all_required_commands() {
     }
 }
 
+/// Returns the names of the commands in a message.
+fn commands_in(message: &str) -> Vec<&str> {
+    let words = message.split(|character: char| !character.is_alphabetic());
+    let is_command = |word: &&str| word.len() > 2 && word.chars().all(char::is_uppercase) && *word != "NOPERM";
+    words.filter(is_command).collect()
+}
+
+#[tokio::test]
+async fn commands_in_permission_error_suffice_for_results_schedules_and_leaders() {
+    let server = RedisServer::start();
+    server.user("locker", "secret", &[KEYS, CHANNELS].map(str::to_owned));
+    let refused = LockManager::connect(server.url_with("locker:secret@", "")).await;
+    let error = refused.unwrap_err().to_string();
+    let (_, advice) = error.split_once("Every lock needs").expect(&error);
+    let locks = user(&server, &commands_in(advice), &[KEYS, CHANNELS]).await;
+    server.cli(&["ACL", "LOG", "RESET"]);
+    for number in [1, 2] {
+        let call = locks.lock("payment").run_once(LONG, async { Ok::<u8, ()>(number) });
+        assert_eq!(call.await.unwrap(), Ok(1));
+    }
+    assert!(locks.forget("payment").await.unwrap());
+    let (sender, mut ticks) = tokio::sync::mpsc::unbounded_channel();
+    let run = move |tick| std::future::ready(sender.send(tick));
+    let schedule = spawn(locks.lock("sweep").every(ms(100), run));
+    for _ in 0..2 {
+        within(TIMEOUT, "a tick", ticks.recv()).await.unwrap();
+    }
+    schedule.abort();
+    locks.lock("feed").lead(|_| async {}).await.unwrap();
+    assert_nothing_denied(&server);
+}
+
 #[tokio::test]
 async fn denied_wait_queue_command_does_not_leak_lock() {
     let without = async |command: &str| {
@@ -291,6 +323,30 @@ async fn missing_waiter_permissions_log_warnings() {
     assert!(call.unwrap_err().is_conflict());
     let after = ["lacks permission to subscribe", "cannot use the wait queue"].map(warnings);
     assert!(after[0] > before[0] && after[1] > before[1], "{after:?}");
+}
+
+#[tokio::test]
+async fn commands_in_warnings_let_a_release_wake_a_waiter() {
+    let (server, traces) = (RedisServer::start(), lock_tests::traces::Traces::of_process());
+    let manager = user(&server, &COMMANDS, &[KEYS, CHANNELS]).await;
+    let _holder = manager.lock("other").ttl(LONG).acquire().await.unwrap();
+    let waiting = spawn(manager.lock("other").wait(LONG).acquire());
+    let mut advice = String::new();
+    for text in ["lacks permission to subscribe", "cannot use the wait queue"] {
+        eventually(text, TIMEOUT, async || !traces.warnings(text).is_empty()).await;
+        advice += &format!("{} ", traces.warnings(text)[0].fields.get("message"));
+    }
+    waiting.abort();
+    let commands = [&COMMANDS[..], &commands_in(&advice)].concat();
+    let holder = user(&server, &commands, &[KEYS, CHANNELS]).await;
+    let waiter = user(&server, &commands, &[KEYS, CHANNELS]).await;
+    let guard = holder.lock("job").ttl(LONG).acquire().await.unwrap();
+    let waiting = spawn(waiter.lock("job").wait(LONG).backoff(LONG, LONG).acquire());
+    until_subscribed(&server, "job").await;
+    server.cli(&["ACL", "LOG", "RESET"]);
+    guard.release().await.unwrap();
+    drop(within(CALL_TIMEOUT, "the waiter", waiting).await.unwrap().unwrap());
+    assert_nothing_denied(&server);
 }
 
 #[tokio::test]

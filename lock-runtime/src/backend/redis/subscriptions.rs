@@ -331,7 +331,7 @@ async fn update_subscriptions(
                 tracing::warn!(
                     reason,
                     "the Redis user lacks permission to subscribe, so waiters and workers fall back to slower polling; \
-                     allow SUBSCRIBE on the namespace's channels"
+                     allow SUBSCRIBE, UNSUBSCRIBE and PUBLISH on the namespace's channels"
                 );
             }
             log_disconnected(&reason);
