@@ -31,8 +31,9 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
         // `key` was interpreted as a namespace plus a key, such as `shop:` and `1` for `shop:1`.
         // The operator must confirm that guess, so `--yes` is not allowed.
         return Err(CliError::Usage(format!(
-            "`--yes` requires the key without its namespace; use `--namespace {:?} release {own_key:?} --yes`",
-            held.namespace
+            "`--yes` requires the key without its namespace; use `--namespace {} release {} --yes`",
+            shell_quoted(&held.namespace),
+            shell_quoted(own_key)
         )));
     }
     if !yes && !is_wanted(&held)? {
@@ -59,6 +60,11 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
     let line = format!("released {own_key:?}; {owner} may keep writing until it next tries to renew its lease");
     report(as_json, &held.json(), &line)?;
     Ok(Exit::Success)
+}
+
+/// In double quotes, a shell would expand a `$` in the key, and another lock could be released.
+fn shell_quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 fn is_wanted(held: &Held) -> Result<bool, CliError> {

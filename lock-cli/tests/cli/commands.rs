@@ -176,11 +176,31 @@ async fn unrelated_redis_strings_are_not_treated_as_locks() {
     );
     let named = run(&url, &["release", "lock:one", "--yes"]);
     assert!(
-        named.code == 2 && named.errors.contains("--namespace \"lock:\" release \"one\""),
+        named.code == 2 && named.errors.contains("--namespace 'lock:' release 'one'"),
         "{named:?}"
     );
     assert_eq!(run(&url, &["release", "session:7", "--yes"]).code, 1);
     assert_eq!(server.cli(&["GET", "session:7"]).trim(), "a text of the application");
+}
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread")]
+async fn advised_release_frees_only_its_key_in_a_shell() {
+    let server = RedisServer::start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let other = locks.lock("user:o'neil").acquire().await.unwrap();
+    let meant = locks.lock("user:o'neil$old").acquire().await.unwrap();
+    let refused = run(&server.url(), &["release", "lock:user:o'neil$old", "--yes"]);
+    let advice = refused.errors.rsplit('`').nth(1).unwrap();
+    let mut shell = lock_tests::process::command("sh");
+    shell.args([
+        "-c",
+        &format!("\"$0\" {advice}"),
+        env!("CARGO_BIN_EXE_distributed-lock"),
+    ]);
+    assert!(shell.env("LOCK_URL", server.url()).output().unwrap().status.success());
+    other.release().await.unwrap();
+    assert!(meant.release().await.unwrap_err().is_lost());
 }
 
 #[test]
