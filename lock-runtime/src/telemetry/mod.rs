@@ -318,8 +318,8 @@ pub(crate) fn tick_in_future(key: &Key, redact: bool, ahead_ms: u64) {
     warn!(
         key = %shown(key, redact), ahead_ms,
         "this periodic job is paused because its last tick is in the future: the server's clock went back, or, on a \
-         store without a clock, the replicas' clocks differ; wait for the clock to catch up, or run \
-         `distributed-lock forget <key>` to resume the job"
+         store without a clock, the replicas' clocks differ; wait for the clock to catch up, or resume the job with \
+         `LockManager::forget` or `distributed-lock forget KEY`"
     );
 }
 
