@@ -10,7 +10,7 @@ pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 /// An error of a `Deserialize` implementation. Its `Debug` output has no data either.
 #[derive(thiserror::Error)]
 #[error("{reason}")]
-pub(super) struct Undecodable {
+pub(crate) struct Undecodable {
     reason: String,
     /// It does not tell fields from the keys of a map, so it must not be shown as it is.
     path: Path,

@@ -23,7 +23,7 @@ use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 
 use self::compare::changed_path;
-pub(crate) use self::error::EncodingError;
+pub(crate) use self::error::{EncodingError, Undecodable};
 use self::error::{changed, not_read_back, undecodable, unserializable};
 use self::to_value::to_value;
 pub(crate) use self::value::Value;

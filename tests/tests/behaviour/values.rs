@@ -8,6 +8,7 @@ use std::fmt::Debug;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::LONG;
 use lock_tests::spawn;
+use lock_tests::traces::{Traced, Traces};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
@@ -341,4 +342,41 @@ async fn result_of_another_type_is_not_quoted() {
     let repeat = locks.lock("value").run_once(LONG, async { Ok::<_, ()>(Status::Open) });
     let text = format!("{:?}", repeat.await.unwrap_err());
     assert!(text.contains("unknown variant") && !text.contains("secret"), "{text}");
+}
+
+/// Caches `old`, and returns what a repeat gets whose type is `T`, and the warnings of that repeat.
+async fn after_deploy<T: Serialize + DeserializeOwned>(
+    locks: &LockManager,
+    old: impl Serialize + DeserializeOwned,
+) -> (Result<T, LockError>, Vec<Traced>) {
+    cached(locks, old).await.unwrap();
+    let traces = Traces::default();
+    let _default = tracing::subscriber::set_default(traces.clone());
+    let repeat = locks.lock("value").run_once(LONG, async { Err("it ran again") });
+    (repeat.await.map(Result::unwrap), traces.warnings("cached result"))
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Receipt {
+    number: u64,
+    #[serde(alias = "comment")]
+    note: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    coupon: Option<String>,
+    #[serde(default)]
+    cents: u64,
+}
+
+#[tokio::test]
+async fn error_for_new_required_field_advises_default() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Strict {
+        number: u64,
+        cents: u64,
+    }
+    let locks = &LockManager::in_memory();
+    let error = after_deploy::<Strict>(locks, json!({"number": 7})).await.0.unwrap_err();
+    assert!(error.to_string().contains("`#[serde(default)]`"), "{error}");
+    let (receipt, _) = after_deploy::<Receipt>(locks, json!({"number": 7})).await;
+    assert_eq!(receipt.unwrap().number, 7);
 }
