@@ -263,6 +263,9 @@ impl LockRequest {
     /// earlier. Use this for a scheduled task, so that a machine whose clock is behind does not run
     /// the task again right after it has finished. Default: a release frees the lock immediately.
     ///
+    /// If the process is killed before the release, the lock is free when its ttl is over, even if
+    /// this time is longer.
+    ///
     /// ```
     /// use std::time::Duration;
     ///

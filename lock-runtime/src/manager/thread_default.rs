@@ -23,6 +23,7 @@ impl LockManager {
     /// test then has its own locks. **Tasks on other threads do not see this manager**, for example
     /// tasks that are spawned in a test with `flavor = "multi_thread"`. However,
     /// [`shield`](crate::shield()) and [`spawn_blocking`](crate::spawn_blocking) take it along.
+    /// [`guide::testing`](crate::guide::testing) shows how to set it on each thread of a runtime.
     ///
     /// Guards nest: the newest one that is still alive applies. The guard keeps the manager alive.
     ///
