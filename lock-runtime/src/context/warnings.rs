@@ -25,6 +25,8 @@ pub(crate) enum Warning {
     NotCached,
     #[cfg(feature = "once")]
     OtherResultCached,
+    #[cfg(feature = "once")]
+    RenamedField,
     #[cfg(feature = "queue")]
     JobFailed,
     #[cfg(feature = "queue")]

@@ -12,6 +12,7 @@
 
 mod compare;
 mod error;
+pub(crate) mod renames;
 mod to_value;
 mod value;
 

@@ -7,7 +7,12 @@ use super::value::Value;
 
 /// Converts `value` to a [`Value`]. Fails only if its `Serialize` implementation fails.
 pub(super) fn to_value<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
-    value.serialize(ValueSerializer)
+    value.serialize(ValueSerializer(SkippedFields::Omitted))
+}
+
+/// Like [`to_value`], but a field that `skip_serializing_if` leaves out is `None`.
+pub(super) fn with_skipped_fields<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
+    value.serialize(ValueSerializer(SkippedFields::AsNone))
 }
 
 fn in_variant(variant: Option<&str>, content: Value) -> Value {
@@ -17,7 +22,14 @@ fn in_variant(variant: Option<&str>, content: Value) -> Value {
     }
 }
 
-struct ValueSerializer;
+#[derive(Clone, Copy)]
+struct ValueSerializer(SkippedFields);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SkippedFields {
+    Omitted,
+    AsNone,
+}
 
 macro_rules! scalars {
     ($($($method:ident($ty:ty))* => $convert:expr;)*) => {
@@ -29,7 +41,7 @@ macro_rules! compounds {
     ($($compound:ident $method:ident($($name:tt: $ty:ty),*) => $variant:expr, $has_fields:expr;)*) => {$(
         type $compound = Compound;
         fn $method(self, $($name: $ty),*) -> Result<Compound, Error> {
-            Ok(Compound { variant: $variant, has_fields: $has_fields, bytes: Vec::new(), parts: Vec::new() })
+            Ok(Compound { serializer: self, variant: $variant, has_fields: $has_fields, bytes: Vec::new(), parts: Vec::new() })
         }
     )*};
 }
@@ -62,7 +74,7 @@ impl Serializer for ValueSerializer {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Value, Error> {
-        to_value(value).map(Value::some)
+        value.serialize(self).map(Value::some)
     }
 
     fn serialize_unit(self) -> Result<Value, Error> {
@@ -78,7 +90,7 @@ impl Serializer for ValueSerializer {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Result<Value, Error> {
-        to_value(value)
+        value.serialize(self)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -88,11 +100,12 @@ impl Serializer for ValueSerializer {
         variant: &'static str,
         value: &T,
     ) -> Result<Value, Error> {
-        Ok(in_variant(Some(variant), to_value(value)?))
+        Ok(in_variant(Some(variant), value.serialize(self)?))
     }
 }
 
 struct Compound {
+    serializer: ValueSerializer,
     variant: Option<&'static str>,
     has_fields: bool,
     /// The first elements, for as long as each fits into a byte.
@@ -154,9 +167,17 @@ macro_rules! parts {
 
             $(fn $method<T: Serialize + ?Sized>(&mut self, $($field: &'static str,)? value: &T) -> Result<(), Error> {
                 $(self.push(to_value($field)?);)?
-                self.push(to_value(value)?);
+                self.push(value.serialize(self.serializer)?);
                 Ok(())
             })*
+
+            $($(fn skip_field(&mut self, $field: &'static str) -> Result<(), Error> {
+                if self.serializer.0 == SkippedFields::AsNone {
+                    self.push(to_value($field)?);
+                    self.push(Value::None);
+                }
+                Ok(())
+            })?)*
 
             fn end(self) -> Result<Value, Error> {
                 self.$end()

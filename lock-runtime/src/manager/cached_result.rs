@@ -2,14 +2,18 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
+use tracing::level_filters::LevelFilter;
+
 use super::LockManager;
 use crate::acquire::Acquisition;
 use crate::backend::BoxFuture;
+use crate::context::warnings::Warning;
 use crate::error::{LockError, Private, Reentry};
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::once::record::{CachedValue, PendingResult, ResultSpec};
 use crate::options::{CallOptions, MAX_DURATION};
+use crate::telemetry;
 
 impl LockManager {
     /// Returns the cached result, or acquires the lock for a body whose result is to be cached.
@@ -46,12 +50,25 @@ impl LockManager {
                 Acquisition::Cached(record) => {
                     let waited = clock.now().since(started);
                     resolved.lease.metrics.not_acquired("cached", waited);
-                    spec.read(&key, &record).map(Break)
+                    let value = spec.read(&key, &record)?;
+                    self.warn_of_renamed_field(&spec, &value, options.site.function);
+                    Ok(Break(value))
                 }
                 // A body that must run once never runs without its lock.
                 Acquisition::Unlocked(outage) => Err(*outage),
             }
         })
+    }
+
+    fn warn_of_renamed_field(&self, spec: &ResultSpec, value: &CachedValue, function: &str) {
+        let context = &self.0.context;
+        // The search decodes the value once more, so it is made only if somebody listens.
+        if LevelFilter::current() >= LevelFilter::WARN
+            && let Some(renamed) = (spec.find_renamed)(value.json.get())
+            && let Some(suppressed) = context.warnings.admit(Warning::RenamedField)
+        {
+            telemetry::renamed_field(&value.key, context.redact_keys, function, &renamed, suppressed);
+        }
     }
 
     /// Validates the options `once` and `fingerprint`.

@@ -9,6 +9,7 @@ use serde_json::value::RawValue;
 use crate::call::annotated::{BodyOutput, Call};
 use crate::call::attribute::Attribute;
 use crate::call::return_type::Fallible;
+use crate::encoding::renames::{FindRenamed, Renamed, renamed_fields};
 use crate::encoding::{self, EncodingError, ReadBack, Value};
 use crate::once::ResultCodec;
 use crate::once::record::{Fingerprint, Function, ResultSpec};
@@ -28,6 +29,8 @@ pub trait Cacheable: Sized {
     fn read(text: &str) -> Result<Self, EncodingError>;
     #[doc(hidden)]
     fn read_back(text: &str) -> Result<Value, EncodingError>;
+    #[doc(hidden)]
+    fn find_renamed(text: &str) -> Option<Renamed>;
 }
 
 #[diagnostic::do_not_recommend]
@@ -42,6 +45,10 @@ impl<T: Serialize + DeserializeOwned> Cacheable for T {
 
     fn read_back(text: &str) -> Result<Value, EncodingError> {
         encoding::read_back::<T>(text)
+    }
+
+    fn find_renamed(text: &str) -> Option<Renamed> {
+        renamed_fields::<T>(text)
     }
 }
 
@@ -61,6 +68,7 @@ pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec
         },
         read: |text| T::read(text).map(R::success),
         read_back: T::read_back,
+        find_renamed: T::find_renamed,
     }
 }
 
@@ -81,10 +89,10 @@ pub struct Once {
 impl Attribute {
     /// Lets a cached result stand in for this lock, the lower ones and the body.
     pub fn once<R>(&mut self, codec: &ResultCodec<R>, once: Once) {
-        self.set_once(once, codec.read_back);
+        self.set_once(once, codec.read_back, codec.find_renamed);
     }
 
-    fn set_once(&mut self, once: Once, read_back: ReadBack) {
+    fn set_once(&mut self, once: Once, read_back: ReadBack, find_renamed: FindRenamed) {
         self.reject_empty_values();
         self.once = Some(Box::new(ResultSpec {
             function: Some(Function {
@@ -96,6 +104,7 @@ impl Attribute {
             fingerprint: once.fingerprint,
             ttl: once.ttl,
             read_back,
+            find_renamed,
         }));
     }
 }

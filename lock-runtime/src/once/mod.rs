@@ -10,6 +10,7 @@ use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
 
 use crate::backend::RecordKind;
+use crate::encoding::renames::FindRenamed;
 use crate::encoding::{EncodingError, ReadBack};
 use crate::error::LockError;
 use crate::hold::body::Body;
@@ -26,6 +27,7 @@ pub struct ResultCodec<R> {
     pub(crate) write: fn(&R) -> Result<Box<RawValue>, EncodingError>,
     pub(crate) read: ReadResult<R>,
     pub(crate) read_back: ReadBack,
+    pub(crate) find_renamed: FindRenamed,
 }
 
 impl LockManager {

@@ -15,6 +15,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::duration::millis;
+use crate::encoding::renames::FindRenamed;
 use crate::encoding::{EncodingError, Fields, ReadBack, field, hash_value, object};
 use crate::error::{LockError, OtherFunction};
 use crate::key::Key;
@@ -86,6 +87,7 @@ pub(crate) struct ResultSpec {
         expect(dead_code, reason = "only `Tie::with_result` reads it")
     )]
     pub(crate) read_back: ReadBack,
+    pub(crate) find_renamed: FindRenamed,
 }
 
 impl ResultSpec {

@@ -121,6 +121,7 @@ impl LockRequest {
             fingerprint: self.fingerprint,
             ttl: result_ttl,
             read_back: result_codec.read_back,
+            find_renamed: result_codec.find_renamed,
         };
         let mut locked = match self.manager.acquire_once(self.keys, *options, Box::new(spec)).await? {
             Continue(handle) => Body::begin(handle.into(), options)?,

@@ -380,3 +380,69 @@ async fn error_for_new_required_field_advises_default() {
     let (receipt, _) = after_deploy::<Receipt>(locks, json!({"number": 7})).await;
     assert_eq!(receipt.unwrap().number, 7);
 }
+
+#[tokio::test]
+async fn result_with_renamed_optional_field_is_returned_with_warning() {
+    each_backend_or_store(async |fixture| {
+        let old = json!({"number": 7, "remark": "secret", "coupon": "a", "cents": 1});
+        let (receipt, warnings) = after_deploy::<Receipt>(fixture.manager(), old).await;
+        assert_eq!(receipt.unwrap().note, None);
+        let [Traced { fields, .. }] = &warnings[..] else {
+            panic!("{warnings:?}");
+        };
+        assert_eq!([fields.get("unknown"), fields.get("missing")], ["remark", "note"]);
+        assert!(fields.say("#[serde(alias") && !fields.say("secret"), "{fields}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn renamed_field_is_found_if_nested_or_not_serialized() {
+    type Receipts = (BTreeMap<String, Vec<Receipt>>, f64);
+    let old = json!({"number": 7, "note": "a", "voucher": "b", "cents": 1});
+    // The second number is stored as RON.
+    for number in [1.0, f64::NAN] {
+        let old = (json!({"secret": [old]}), number);
+        let (_, warnings) = after_deploy::<Receipts>(&LockManager::in_memory(), old).await;
+        let fields = &warnings[0].fields;
+        assert_eq!([fields.get("unknown"), fields.get("missing")], ["voucher", "coupon"]);
+        assert!(!fields.say("secret"), "{fields}");
+    }
+}
+
+#[tokio::test]
+async fn other_changes_of_a_result_cause_no_warning() {
+    for old in [
+        json!({"number": 7}),
+        json!({"number": 7, "note": "a", "coupon": "b", "cents": 1, "removed": true}),
+        json!({"number": 7, "comment": "has an alias"}),
+    ] {
+        let (receipt, warnings) = after_deploy::<Receipt>(&LockManager::in_memory(), old).await;
+        assert_eq!(receipt.unwrap().number, 7);
+        assert!(warnings.is_empty(), "{warnings:?}");
+    }
+}
+
+#[tokio::test]
+async fn set_of_variants_in_another_order_causes_no_warning() {
+    #[derive(PartialEq, Eq, Hash, Serialize, Deserialize)]
+    enum Line {
+        Article { id: u32 },
+        Fee { cents: u32 },
+    }
+    let lines = (0..50).flat_map(|id| [Line::Article { id }, Line::Fee { cents: 100 + id }]);
+    let old: HashSet<_> = lines.collect();
+    let (_, warnings) = after_deploy::<HashSet<Line>>(&LockManager::in_memory(), old).await;
+    assert!(warnings.is_empty(), "{warnings:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn warning_of_renamed_field_is_throttled() {
+    let locks = &LockManager::in_memory();
+    let mut count = 0;
+    for _ in 0..10 {
+        let old = json!({"number": 7, "remark": "a"});
+        count += after_deploy::<Receipt>(locks, old).await.1.len();
+    }
+    assert_eq!(count, 3);
+}

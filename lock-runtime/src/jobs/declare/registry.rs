@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::arguments::{Lent, Parameter, Stored, Unreadable};
 use super::run::JobRun;
 use super::state::WorkerState;
+use crate::encoding::renames::Renamed;
 use crate::error::LockError;
 
 /// The future that runs one job. It reports the result to the job's [`JobRun`].
@@ -122,14 +123,11 @@ impl Function {
         Ok(())
     }
 
-    /// Returns the names of the arguments without a parameter, and of the parameters without an
-    /// argument.
-    pub(crate) fn unmatched_names<'a>(&self, arguments: &'a Stored) -> (Vec<&'a str>, Vec<&'a str>) {
-        let wanted = || self.inputs.iter().filter_map(|input| input.argument_name(arguments));
-        let stored = arguments.0.keys().map(String::as_str);
-        let unknown = stored.filter(|name| wanted().all(|wanted| wanted != *name));
-        let missing = wanted().filter(|name| !arguments.0.contains_key(*name));
-        (unknown.collect(), missing.collect())
+    /// Compares the names of a job's arguments with those of the parameters.
+    pub(crate) fn renamed_parameters(&self, arguments: &Stored) -> Option<Renamed> {
+        let stored = Vec::from_iter(arguments.0.keys().map(String::as_str));
+        let wanted = Vec::from_iter(self.inputs.iter().filter_map(|input| input.argument_name(arguments)));
+        Renamed::find(&stored, &wanted)
     }
 
     fn states(&self) -> impl Iterator<Item = StateType> {

@@ -130,9 +130,10 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
         context.report_unsupported(path, job, &reason);
         return JobResult::unsupported(FailureReason::UnknownFunction, &reason);
     };
-    let (unknown, missing) = function.unmatched_names(&payload.arguments);
-    if !unknown.is_empty() && !missing.is_empty() && context.supports(&job.payload) {
-        telemetry::renamed_argument(&context.manager.0.context, job, &unknown, &missing);
+    if let Some(renamed) = function.renamed_parameters(&payload.arguments)
+        && context.supports(&job.payload)
+    {
+        telemetry::renamed_argument(&context.manager.0.context, job, &renamed);
     }
     let job_run = JobRun::new(
         function.path,
