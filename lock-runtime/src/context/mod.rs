@@ -72,11 +72,19 @@ pub(crate) struct ManagerContext {
     /// Counts the leases that are not yet lost or released, which a shutdown's grace period waits
     /// for. Closed when a shutdown begins.
     pub(crate) held_leases: TaskTracker,
+    /// Counts the jobs whose body has started and whose outcome is not stored yet. The grace period
+    /// waits for them too, because they would run again. Closed when a shutdown begins.
+    pub(crate) started_jobs: TaskTracker,
+    /// Cancelled after the grace period, once the bodies have had a moment to react to the loss of
+    /// their leases. Workers then drop the rest.
+    pub(crate) bodies_stopped: CancellationToken,
     /// Counts everything that a shutdown waits for after its grace period: calls, leases,
     /// compensations, requests and retries. Closed when the grace period ends.
     pub(crate) tasks: TaskTracker,
     /// True once a shutdown has no more time for compensations.
     pub(crate) is_closed: AtomicBool,
+    /// Cancelled at the same time. Reading a token takes a mutex, so calls read `is_closed`.
+    pub(crate) closed: CancellationToken,
 }
 
 impl ManagerContext {
@@ -106,7 +114,10 @@ impl ManagerContext {
             shutdown_started: CancellationToken::new(),
             has_refused_call: AtomicBool::new(false),
             held_leases: TaskTracker::new(),
+            started_jobs: TaskTracker::new(),
+            bodies_stopped: CancellationToken::new(),
             is_closed: AtomicBool::new(false),
+            closed: CancellationToken::new(),
         }
     }
 

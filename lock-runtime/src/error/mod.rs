@@ -268,8 +268,8 @@ pub enum LockError {
         reason: String,
     },
     /// The manager is shut down or is shutting down. During a shutdown, bodies that are already
-    /// running can still acquire more locks. Call `shutdown` only after everything else that uses
-    /// locks has finished.
+    /// running can still acquire more locks. Let a server finish its requests before you call
+    /// `shutdown`.
     #[error("the request{} was refused because the lock manager is shut down", for_key(.key.as_ref()))]
     #[non_exhaustive]
     ShutDown {

@@ -272,20 +272,25 @@ impl LockManager {
         Ok(Self(Arc::new(inner)))
     }
 
-    /// Closes this manager, and releases all its locks. Call it as the last step when a service
-    /// stops, because a closed manager refuses new calls. A body that never finishes delays the
-    /// shutdown by the whole `grace` period.
+    /// Stops this manager's workers, schedules and leaders, and releases all its locks. Call it as
+    /// the last step when a service stops, because a closed manager refuses new calls. A body that
+    /// never finishes delays the shutdown by the whole `grace` period.
     ///
     /// The shutdown has three steps:
     ///
     /// 1. New and waiting calls fail with [`LockError::ShutDown`]. Calls made inside a body that
     ///    holds one of this manager's locks still work, because the body may need them to finish.
-    /// 2. The manager waits up to `grace` for running bodies and guards. Leases that are still held
-    ///    after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
-    /// 3. The manager releases all locks, and waits for the tied commits and `compensate` calls of
-    ///    the bodies that it has stopped. That takes at most 5 s. If the backend does not reply in
-    ///    that time, a lock stays held until its ttl expires. Compensations may call locked
-    ///    functions, whose leases are lost after 4 of those seconds.
+    ///    No further job or tick starts, and the work of [`lead`](crate::LockRequest::lead) is
+    ///    dropped.
+    /// 2. The manager waits up to `grace` for running bodies and guards, and until the outcomes of
+    ///    jobs are stored. Leases that are still held after that are lost with the reason
+    ///    [`Shutdown`](crate::LostReason::Shutdown).
+    /// 3. The manager releases all locks, stores the remaining outcomes, and returns unfinished
+    ///    jobs to the queue, which uses no attempt. It also waits for the tied commits and
+    ///    `compensate` calls of the bodies that it has stopped. All that takes at most 5 s. If the
+    ///    backend does not reply in that time, a lock stays held until its ttl expires, and a job
+    ///    runs again. Compensations may call locked functions, whose leases are lost after 4 of
+    ///    those seconds.
     ///
     /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
     /// in the last few seconds, `shutdown` waits 1.5 s for it to arrive, and then deletes its lock.
@@ -297,7 +302,7 @@ impl LockManager {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = lock_runtime::LockManager::in_memory();
-    /// // After the HTTP server and the workers have stopped:
+    /// // After the HTTP server has finished its requests:
     /// locks.shutdown(Duration::from_secs(10)).await;
     /// # Ok(())
     /// # }
@@ -591,10 +596,14 @@ pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
         // Close the tracker first, so that a woken task sees that the manager is closed.
         Caller::Outside => {
             context.held_leases.close();
+            context.started_jobs.close();
             context.shutdown_started.cancel();
         }
         Caller::InBody => drop(context.tasks.close()),
-        Caller::Compensation => context.is_closed.store(true, Ordering::SeqCst),
+        Caller::Compensation => {
+            context.is_closed.store(true, Ordering::SeqCst);
+            context.closed.cancel();
+        }
     }
     for acquirer in manager.acquirers() {
         acquirer.end_closed_calls();
@@ -603,8 +612,13 @@ pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
 
 async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     let context = &manager.context;
+    let all_finished = async {
+        // Jobs first, because they may still acquire leases.
+        context.started_jobs.wait().await;
+        context.held_leases.wait().await;
+    };
     // Ignore the timeouts, because each step cleans up what the previous step left unfinished.
-    let _ = timeout(grace, context.held_leases.wait()).await;
+    let _ = timeout(grace, all_finished).await;
     let began = Instant::now();
     stop_bodies(&manager, Caller::InBody, BODY_DROP_TIMEOUT).await;
     let _ = timeout_at(began + LAST_DELETION_AFTER, context.tasks.wait()).await;
@@ -622,6 +636,7 @@ async fn stop_bodies(manager: &ManagerInner, caller: Caller, time: Duration) {
         lease.mark_lost(LostReason::Shutdown);
     }
     let _ = timeout(time, manager.context.tasks.wait()).await;
+    manager.context.bodies_stopped.cancel();
     for acquirer in manager.acquirers() {
         let leases = &acquirer.active_leases;
         for lease in leases.all().into_iter().filter(is_over) {

@@ -42,6 +42,7 @@ mod restarts;
 mod retry_if;
 mod rolling_deploy;
 mod scheduled;
+mod shutdown;
 mod slots;
 mod stopping;
 mod support;

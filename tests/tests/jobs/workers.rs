@@ -52,13 +52,12 @@ async fn worker_stopped_before_start_leaves_no_body_unfinished() {
 }
 
 #[tokio::test]
-async fn worker_of_shut_down_manager_ends_promptly() {
+async fn worker_that_starts_after_shutdown_ends_without_error() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.worker(locks);
         locks.shutdown(ms(100)).await;
-        // Either result is fine, as long as the worker ends.
-        let _ = promptly("it ends", worker.run_until(pending::<()>())).await;
+        promptly("it ends", worker.run()).await.unwrap();
     })
     .await;
 }

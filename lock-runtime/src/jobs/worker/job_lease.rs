@@ -2,8 +2,8 @@
 //! the result is stored.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
@@ -35,8 +35,8 @@ const FRESH_FOR: Duration = Duration::from_secs(1);
 pub(super) struct JobLeases {
     pub(super) client: JobClient,
     pub(super) lease: Duration,
-    /// The job leases to extend, by job id and token, each with its [`JobLease::recalled`].
-    held: Mutex<BTreeMap<(Uuid, Uuid), CancellationToken>>,
+    /// The job leases to extend, by job id and token.
+    held: Mutex<BTreeMap<(Uuid, Uuid), Arc<Held>>>,
     /// Notified when a job lease is added to `held`.
     added: Notify,
     /// The groups and the same signals of the parked jobs, by the time of their lease and its
@@ -46,6 +46,19 @@ pub(super) struct JobLeases {
     /// The job leases whose result has been sent, and has had no reply.
     unsettled: Mutex<BTreeSet<(Uuid, Uuid)>>,
     stopping: CancellationToken,
+    /// Runs [`settle_when_closed`](Self::settle_when_closed). A job that blocks its thread can
+    /// outlive its worker, so this task ends only with the last job lease.
+    _settle_when_closed: AbortOnDropHandle<()>,
+}
+
+/// The part of a [`JobLease`] that the background thread needs too.
+struct Held {
+    /// Cancelled when the job must stop waiting for its lock: its lease is lost, its worker stops,
+    /// or a newer job needs its place.
+    recalled: CancellationToken,
+    has_succeeded: AtomicBool,
+    /// Makes a shutdown's grace period wait for the job, from its start until its result is stored.
+    started: OnceLock<TaskTrackerToken>,
 }
 
 impl JobLeases {
@@ -55,7 +68,13 @@ impl JobLeases {
     /// The task runs on the background thread, so it keeps working if a body blocks the worker's
     /// runtime.
     pub(super) fn new(client: JobClient, lease: Duration) -> (Arc<Self>, AbortOnDropHandle<()>) {
-        let leases = Arc::new(Self {
+        let closed = client.context.closed.clone();
+        let leases = Arc::new_cyclic(|leases| Self {
+            _settle_when_closed: AbortOnDropHandle::new(
+                client
+                    .background
+                    .spawn(Self::settle_when_closed(Weak::clone(leases), closed)),
+            ),
             client,
             lease,
             held: Mutex::default(),
@@ -81,6 +100,43 @@ impl JobLeases {
         self.settling.close();
         drop(timeout(limit, self.settling.wait()).await);
         self.unsettled.lock().iter().map(|(id, _)| Ticket(*id)).collect()
+    }
+
+    /// Ends the job leases that are left when a shutdown has no more time, for example of bodies
+    /// that block their threads. Their expiry would take `job_ttl`, and could use an attempt.
+    async fn settle_when_closed(leases: Weak<Self>, closed: CancellationToken) {
+        closed.cancelled().await;
+        let Some(leases) = leases.upgrade() else { return };
+        let held = leases.held.lock().clone();
+        for ((id, token), held) in held {
+            if leases.unsettled.lock().contains(&(id, token)) {
+                continue;
+            }
+            let result = if held.has_succeeded.load(Ordering::Acquire) {
+                JobResult::Done
+            } else {
+                JobResult::HandedBack
+            };
+            leases.settle(Settlement { id, token, result }, drop);
+        }
+    }
+
+    /// Sends a result in the background, and passes the reply to `read`.
+    fn settle(self: &Arc<Self>, run: Settlement, read: impl FnOnce(BackendResult<SettleReply>) + Send + 'static) {
+        let id = run.id;
+        let token = run.token;
+        let leases = Arc::clone(self);
+        self.unsettled.lock().insert((id, token));
+        self.client.request_in_background(
+            &self.settling,
+            Duration::MAX,
+            move |store, timeout| store.settle(&run, timeout),
+            move |reply| {
+                leases.forget(id, token);
+                leases.unsettled.lock().remove(&(id, token));
+                read(reply);
+            },
+        );
     }
 
     /// Extends the job leases every third of their TTL. If one extension fails, two thirds of the
@@ -129,9 +185,9 @@ impl JobLeases {
     }
 
     fn forget(&self, id: Uuid, token: Uuid) {
-        let recalled = self.held.lock().remove(&(id, token));
-        if let Some(recalled) = recalled {
-            recalled.cancel();
+        let held = self.held.lock().remove(&(id, token));
+        if let Some(held) = held {
+            held.recalled.cancel();
         }
     }
 }
@@ -146,10 +202,7 @@ pub(super) struct JobLease {
     retry_delay: Duration,
     /// When the request for this lease was sent.
     requested: BootInstant,
-    /// Cancelled when the job must stop waiting for its lock: its lease is lost, its worker stops,
-    /// or a newer job needs its place.
-    recalled: CancellationToken,
-    has_succeeded: AtomicBool,
+    held: Arc<Held>,
     settled: AtomicBool,
     /// Makes the manager's shutdown wait for the job's result to be stored. Waiting for the lock's
     /// release is not enough, because the result is stored afterwards.
@@ -158,8 +211,12 @@ pub(super) struct JobLease {
 
 impl JobLease {
     pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob, requested: BootInstant) -> Self {
-        let recalled = leases.stopping.child_token();
-        leases.held.lock().insert((job.id, job.token), recalled.clone());
+        let held = Arc::new(Held {
+            recalled: leases.stopping.child_token(),
+            has_succeeded: AtomicBool::new(false),
+            started: OnceLock::new(),
+        });
+        leases.held.lock().insert((job.id, job.token), Arc::clone(&held));
         leases.added.notify_one();
         Self {
             leases: Arc::clone(leases),
@@ -167,8 +224,7 @@ impl JobLease {
             token: job.token,
             retry_delay: retry_delay(job.delay, job.attempts_made),
             requested,
-            recalled,
-            has_succeeded: AtomicBool::new(false),
+            held,
             settled: AtomicBool::new(false),
             _unfinished: leases.client.context.tasks.token(),
         }
@@ -185,7 +241,7 @@ impl JobLease {
 
     /// Returns when the job must stop waiting for a lock. Cancel safe.
     pub(super) async fn recalled(&self) {
-        self.recalled.cancelled().await;
+        self.held.recalled.cancelled().await;
     }
 
     /// Tells the backend that the job waits for its lock, and returns when it must stop waiting.
@@ -198,9 +254,14 @@ impl JobLease {
         let lease = self.leases.lease;
         let client = &self.leases.client;
         let request = client.request(move |store, timeout| store.park(id, token, lease, timeout));
-        let is_parked = self.recalled.run_until_cancelled(request).await.unwrap_or(Ok(false));
+        let is_parked = self
+            .held
+            .recalled
+            .run_until_cancelled(request)
+            .await
+            .unwrap_or(Ok(false));
         if is_parked.map_err(|failure| client.error(None, failure))? {
-            self.recalled.cancelled().await;
+            self.held.recalled.cancelled().await;
         }
         Ok(())
     }
@@ -217,12 +278,17 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
+    pub(super) fn count_as_started(&self) {
+        let started_jobs = &self.leases.client.context.started_jobs;
+        self.held.started.get_or_init(|| started_jobs.token());
+    }
+
     pub(super) fn has_succeeded(&self) -> bool {
-        self.has_succeeded.load(Ordering::Acquire)
+        self.held.has_succeeded.load(Ordering::Acquire)
     }
 
     pub(super) fn record_success(&self) {
-        self.has_succeeded.store(true, Ordering::Release);
+        self.held.has_succeeded.store(true, Ordering::Release);
     }
 
     /// Sends the result of the job at once. Retries indefinitely, because a job without a stored
@@ -232,20 +298,9 @@ impl JobLease {
         self.settled.store(true, Ordering::Release);
         let id = self.id;
         let token = self.token;
-        let leases = Arc::clone(&self.leases);
-        leases.unsettled.lock().insert((id, token));
-        let run = Settlement { id, token, result };
         let (sender, receiver) = oneshot::channel();
-        self.leases.client.request_in_background(
-            &self.leases.settling,
-            Duration::MAX,
-            move |store, timeout| store.settle(&run, timeout),
-            move |reply| {
-                leases.forget(id, token);
-                leases.unsettled.lock().remove(&(id, token));
-                drop(sender.send(reply));
-            },
-        );
+        let run = Settlement { id, token, result };
+        self.leases.settle(run, |reply| drop(sender.send(reply)));
         async {
             receiver.await.unwrap_or_else(|_| {
                 let reason = "the lock manager was shut down";
@@ -298,7 +353,7 @@ impl<'a> Parked<'a> {
         };
         parked.insert(
             (lease.requested, lease.token),
-            (group.to_owned(), lease.recalled.clone()),
+            (group.to_owned(), lease.held.recalled.clone()),
         );
         drop(parked);
         if let Some((_, recalled)) = displaced {

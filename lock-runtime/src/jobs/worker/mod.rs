@@ -57,11 +57,11 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// ```
 /// # use lock_runtime::{LockError, LockManager};
-/// # async fn serve(locks: LockManager, database: String, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), LockError> {
-/// locks.worker().state(database).concurrency(8).run_until(stopped).await
+/// # async fn serve(locks: LockManager, database: String) -> Result<(), LockError> {
+/// locks.worker().state(database).concurrency(8).run().await
 /// # }
 /// ```
-#[must_use = "a worker does nothing until you call `run_until` or `run_until_idle`"]
+#[must_use = "a worker does nothing until you call `run`, `run_until` or `run_until_idle`"]
 pub struct Worker {
     manager: LockManager,
     state: WorkerState,
@@ -72,8 +72,8 @@ impl LockManager {
     /// Returns a worker that runs this manager's jobs.
     ///
     /// ```
-    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
-    /// locks.worker().run_until(stopped).await?;
+    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().run().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -99,11 +99,11 @@ impl Worker {
     /// There is one value for each type: a second one replaces the first.
     ///
     /// ```
-    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
     /// struct Mailer;
     ///
     /// // For functions with the parameter `#[state] mailer: &Mailer`.
-    /// locks.worker().state(Mailer).run_until(stopped).await?;
+    /// locks.worker().state(Mailer).run().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -119,8 +119,8 @@ impl Worker {
     /// jobs than this.
     ///
     /// ```
-    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
-    /// locks.worker().concurrency(4).run_until(stopped).await?;
+    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().concurrency(4).run().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -137,8 +137,8 @@ impl Worker {
     /// ```
     /// use std::time::Duration;
     ///
-    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
-    /// locks.worker().job_ttl(Duration::from_secs(10)).run_until(stopped).await?;
+    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().job_ttl(Duration::from_secs(10)).run().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -148,6 +148,8 @@ impl Worker {
     }
 
     /// Sets how long running bodies may continue after the worker was stopped. The default is 30 s.
+    /// In a [shutdown](LockManager::shutdown), the shorter of the two grace periods applies.
+    /// After the manager's, a body with `on_lost = "continue"` has half a second to return.
     ///
     /// After that time, the worker drops the remaining bodies, and other workers run their jobs
     /// again. The interrupted run does not count as an attempt. A job's `compensate` runs first,
@@ -159,13 +161,13 @@ impl Worker {
     /// - The body has noticed the stop, through `ensure_held`, `is_held`, `lost` or `ended`. It may
     ///   then have left work undone, so the job runs again.
     /// - The manager's shutdown has ended its lease. The job then runs again, unless it has
-    ///   `on_lost = "continue"`.
+    ///   `on_lost = "continue"` and returns within 4 s.
     ///
     /// ```
     /// use std::time::Duration;
     ///
-    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
-    /// locks.worker().grace(Duration::from_secs(20)).run_until(stopped).await?;
+    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().grace(Duration::from_secs(20)).run().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -190,8 +192,8 @@ impl Worker {
     /// ```
     /// use std::time::Duration;
     ///
-    /// # async fn example(locks: lock_runtime::LockManager, stopped: tokio::sync::oneshot::Receiver<()>) -> Result<(), Box<dyn std::error::Error>> {
-    /// locks.worker().poll_interval(Duration::from_secs(60)).run_until(stopped).await?;
+    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
+    /// locks.worker().poll_interval(Duration::from_secs(60)).run().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -200,16 +202,12 @@ impl Worker {
         self
     }
 
-    /// Runs jobs until `stop` is ready or the manager is shut down.
+    /// Runs jobs until the manager is [shut down](LockManager::shutdown). Spawn this future, so
+    /// that running jobs can go on during the shutdown's grace period.
     ///
-    /// Then the worker starts no more jobs, and waits for the running bodies for at most the
-    /// [`grace`](Self::grace) period.
-    ///
-    /// Stop the workers before you shut down their manager. The manager's shutdown ends the leases
-    /// of running bodies, and waits only two seconds for pending requests to the backend. If a
-    /// job's result is not stored by then, the job runs again.
-    ///
-    /// If the backend is unavailable, the worker waits for it.
+    /// If the backend is unavailable, the worker waits for it. So the future ends early only if the
+    /// worker cannot start, which should stop your service. For a service with an HTTP server, see
+    /// [`guide::web_services`](crate::guide::web_services#shutdown).
     ///
     /// ```
     /// use std::time::Duration;
@@ -217,12 +215,13 @@ impl Worker {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = lock_runtime::LockManager::in_memory();
-    /// let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    /// let worker = tokio::spawn(locks.worker().run_until(stopped));
-    /// // When the service stops:
-    /// drop(stop);
-    /// worker.await??;
-    /// locks.shutdown(Duration::from_secs(5)).await;
+    /// # let sigterm = async {};
+    /// let worker = tokio::spawn(locks.worker().run());
+    /// tokio::select! {
+    ///     () = sigterm => {}
+    ///     ended = worker => ended??,
+    /// }
+    /// locks.shutdown(Duration::from_secs(10)).await;
     /// # Ok(())
     /// # }
     /// ```
@@ -237,8 +236,7 @@ impl Worker {
     ///   worker is out of bounds;
     /// - [`LockError::InvalidOption`], if a [`state`](Self::state) serves no function while a
     ///   function lacks its state;
-    /// - [`LockError::Unsupported`], if the backend has no job queue;
-    /// - [`LockError::ShutDown`], if the manager is shut down.
+    /// - [`LockError::Unsupported`], if the backend has no job queue.
     ///
     /// # Panics
     ///
@@ -249,8 +247,33 @@ impl Worker {
     ///
     /// Dropping the future drops the running bodies and releases their locks. Other workers run
     /// their jobs again.
+    pub async fn run(self) -> Result<(), LockError> {
+        self.run_until(std::future::pending::<()>()).await
+    }
+
+    /// Like [`run`](Self::run), but also stops when `stop` is ready. Use it to stop a worker whose
+    /// manager stays in use.
+    ///
+    /// The worker then starts no more jobs, and waits for the running bodies for at most the
+    /// [`grace`](Self::grace) period. Errors, panics and cancel safety are those of `run`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    /// let worker = tokio::spawn(locks.worker().run_until(stopped));
+    /// drop(stop);
+    /// worker.await??;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn run_until<F: Future>(self, stop: F) -> Result<(), LockError> {
-        self.run(None, |_, _| stop).await.map(drop)
+        match self.work(None, |_, _| stop).await {
+            // A shutdown can overtake a worker that has just been spawned.
+            Ok(_) | Err(LockError::ShutDown { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Runs jobs until none that this worker can run is due, running or waiting for a lock, here
@@ -281,12 +304,12 @@ impl Worker {
     /// ```
     ///
     /// It also returns when the manager is shut down. Errors, panics and cancel safety are those of
-    /// [`run_until`](Self::run_until).
+    /// [`run`](Self::run), and [`LockError::ShutDown`] if the shutdown has begun before this call.
     pub async fn run_until_idle(self) -> Result<Report, LockError> {
-        self.run(Some(Recorder::default()), idle::until_idle).await
+        self.work(Some(Recorder::default()), idle::until_idle).await
     }
 
-    async fn run<F: Future>(
+    async fn work<F: Future>(
         self,
         report: Option<Recorder>,
         stop: impl FnOnce(Arc<WorkerContext>, JobClient) -> F,
@@ -294,6 +317,9 @@ impl Worker {
         // The future is often spawned and never awaited. No error of a worker has a key to redact.
         let log = |error: &LockError| crate::telemetry::stopped("a job worker", error, false);
         let (functions, client) = self.prepare().inspect_err(log)?;
+        if self.manager.0.context.shutdown_started.is_cancelled() {
+            return Err(LockError::ShutDown { key: None });
+        }
         let context = Arc::new(WorkerContext {
             manager: self.manager,
             functions,
@@ -332,9 +358,6 @@ impl Worker {
             return invalid(format!(
                 "`poll_interval` is {interval:?}, but must be above zero and at most 100 years"
             ));
-        }
-        if self.manager.0.context.shutdown_started.is_cancelled() {
-            return Err(LockError::ShutDown { key: None });
         }
         let functions = Functions::of_this_program()?;
         functions.check_states(&self.state)?;

@@ -42,7 +42,8 @@ const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The timeout for each step of stopping a worker: aborting bodies, and storing results.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const SIGN_OFF_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long compensations may run after the grace period.
+/// How long the jobs that end by themselves, such as those that compensate, may take after the
+/// grace period.
 const COMPENSATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of a `Worker`.
@@ -109,30 +110,14 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     leases.stop();
     // Wait for the polls in flight, and discard their replies. A reply may contain newly leased
     // jobs, and dropping it puts those jobs back in the queue.
-    while poller.next_reply().await.is_some() {}
-    if timeout(settings.grace, join_all(&mut running)).await.is_err() {
-        tracing::warn!(
-            jobs = running.len(),
-            "the worker's shutdown grace period has expired; jobs that are still running are cancelled and may run \
-             again"
-        );
-        let mut compensates = false;
-        for (turn, task) in tasks {
-            if turn.upgrade().is_some_and(|turn| turn.stop()) {
-                compensates = true;
-            } else {
-                task.abort();
-            }
+    let discard_polls = async { while poller.next_reply().await.is_some() {} };
+    let finish_jobs = async {
+        let finished = timeout(settings.grace, join_all(&mut running));
+        if manager.bodies_stopped.run_until_cancelled(finished).await != Some(Ok(())) {
+            stop_jobs(&mut running, tasks).await;
         }
-        if compensates && timeout(COMPENSATION_TIMEOUT, join_all(&mut running)).await.is_err() {
-            tracing::warn!("a job's compensation was cancelled, because it ran for {COMPENSATION_TIMEOUT:?}");
-        }
-        if timeout(LAST_REQUEST_TIMEOUT, running.shutdown()).await.is_err() {
-            tracing::warn!(
-                "a job is blocking its thread and cannot be cancelled; the job may run again after `job_ttl` expires"
-            );
-        }
-    }
+    };
+    tokio::join!(discard_polls, finish_jobs);
     let unsettled = leases.wait_settled(LAST_REQUEST_TIMEOUT).await;
     if !unsettled.is_empty() {
         let tickets = Vec::from_iter(unsettled.iter().map(ToString::to_string)).join(" ");
@@ -142,6 +127,36 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
         );
     }
     drop(signed_off.await);
+}
+
+/// Ends the jobs that are left after the grace period.
+async fn stop_jobs(running: &mut JoinSet<()>, tasks: Vec<(Weak<Turn>, AbortHandle)>) {
+    let turns = tasks.iter().filter_map(|(turn, _)| turn.upgrade());
+    let jobs = turns.filter(|turn| turn.has_started()).count();
+    if jobs > 0 {
+        tracing::warn!(
+            jobs,
+            "the worker's shutdown grace period has expired; jobs that are still running are cancelled and may run \
+             again"
+        );
+    }
+    let mut must_wait = false;
+    for (turn, task) in tasks {
+        if turn.upgrade().is_some_and(|turn| turn.stop()) {
+            must_wait = true;
+        } else {
+            task.abort();
+        }
+    }
+    if must_wait && timeout(COMPENSATION_TIMEOUT, join_all(running)).await.is_err() {
+        tracing::warn!(
+            "a job or its compensation was cancelled, because it had not ended {COMPENSATION_TIMEOUT:?} after the \
+             grace period"
+        );
+    }
+    if timeout(LAST_REQUEST_TIMEOUT, running.shutdown()).await.is_err() {
+        tracing::warn!("a job is blocking its thread and cannot be cancelled; the job may run again");
+    }
 }
 
 async fn join_all(running: &mut JoinSet<()>) {

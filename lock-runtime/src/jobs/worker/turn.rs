@@ -109,7 +109,8 @@ impl Turn {
             hold.release_in_background();
             return Err(report);
         }
-        // Before the check, so that a worker that stops later finds the lease.
+        // Before the check, so that a worker or a manager that stops later finds the job.
+        self.lease.count_as_started();
         if let Some(lease) = hold.lease() {
             self.lock.get_or_init(|| (lease.clone(), options.on_lost));
         }
@@ -275,16 +276,29 @@ impl Turn {
         RunReport::Returned(JobResult::Postponed { delay, error: None })
     }
 
-    /// Stops the body. Returns true if the job's task must go on, to run its compensation.
+    pub(super) fn has_started(&self) -> bool {
+        self.lock.get().is_some()
+    }
+
+    /// Stops the body. Returns true if the job's task ends by itself, and must go on until then.
+    /// Dropping it would skip a compensation, or forget a failure or a tied commit.
     pub(super) fn stop(&self) -> bool {
         let Some((lock, on_lost)) = self.lock.get() else {
             return false;
         };
-        self.is_stopped.store(lock.is_held(), Ordering::Release);
+        let is_held = lock.is_held();
+        self.is_stopped.store(is_held, Ordering::Release);
         for lease in lock.inners() {
             lease.stop();
         }
-        *on_lost == OnLost::Compensate
+        match on_lost {
+            OnLost::Compensate => true,
+            _ if self.lease.has_succeeded() => false,
+            // The body has returned, or the loss of its lease ends it.
+            OnLost::Abort => !is_held,
+            // Its lease has ended without a loss, so the body has returned.
+            OnLost::Continue => !is_held && self.loss().is_none(),
+        }
     }
 
     fn loss(&self) -> Option<LostReason> {
