@@ -143,6 +143,7 @@ impl LockGuard {
         let lease = self.handle.inner();
         let outcome = match pending {
             Some(pending) => pending.wait().await,
+            None if lease.context.is_inherited() => return Err(LockError::Forked),
             None => ReleaseOutcome::after(lease.snapshot().validity.loss()),
         };
         match outcome {

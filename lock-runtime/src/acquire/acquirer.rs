@@ -28,6 +28,7 @@ pub(crate) struct Acquirer {
 
 impl Acquirer {
     pub(crate) fn new(context: Arc<ManagerContext>, background: Arc<BackgroundRuntime>) -> Arc<Self> {
+        context.bind_to_process();
         let queues = Arc::new(WaitQueues::new(&context.capabilities));
         context.capabilities.releases.start(&background);
         let active_leases = Arc::new(ActiveLeases::new(context, background, Arc::clone(&queues) as _));

@@ -75,6 +75,9 @@ impl LockManagerBuilder {
         // cannot be left to the first lock call, which may run on another thread.
         crate::background::thread_exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
+        if matches!(address, url::BackendAddress::Store(_)) {
+            context.bind_to_process();
+        }
         context.default_ttl = self.settings.default_ttl;
         context.default_wait = self.default_wait;
         context.redact_keys = self.redact_keys;

@@ -4,8 +4,8 @@ pub(crate) mod outage_log;
 pub(crate) mod warnings;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::backend::{Backend, Capabilities, Claim, REPLY_GRACE};
 use crate::background::clock::BootInstant;
+use crate::background::fork::Process;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::outage_log::Outage;
 use crate::context::warnings::Warnings;
@@ -64,6 +65,8 @@ pub(crate) struct ManagerContext {
     /// When the last warning about each open tied transaction was logged. The map key is the owner
     /// token of the transaction's lease.
     logged_ties: Mutex<HashMap<String, BootInstant>>,
+    /// The process that has the manager's threads and connections. Empty until the first starts.
+    process: OnceLock<Process>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
     /// True once a shutdown has refused a call of the application. A job or a tick may have spawned
@@ -111,6 +114,7 @@ impl ManagerContext {
             differing_permits: Mutex::default(),
             guards: Mutex::default(),
             logged_ties: Mutex::default(),
+            process: OnceLock::new(),
             shutdown_started: CancellationToken::new(),
             has_refused_call: AtomicBool::new(false),
             held_leases: TaskTracker::new(),
@@ -129,6 +133,17 @@ impl ManagerContext {
             Caller::InBody => self.tasks.is_closed(),
             Caller::Compensation => self.is_closed.load(Ordering::SeqCst),
         }
+    }
+
+    /// Call this when the manager starts a thread. A forked child cannot use it from then on.
+    pub(crate) fn bind_to_process(&self) {
+        self.process.get_or_init(Process::current);
+    }
+
+    /// Returns true if a forked child has inherited the manager. Its locks belong to the parent,
+    /// and nothing would answer a request or fire a timer.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.process.get().is_some_and(Process::is_parent)
     }
 
     pub(crate) fn record_refused_call(&self) {

@@ -276,6 +276,17 @@ pub enum LockError {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
     },
+    /// This process is a fork of the one in which the manager has connected. The connections and
+    /// locks belong to that process, so no request was sent. Dropping a guard here releases
+    /// nothing, and [`shutdown`](crate::LockManager::shutdown) does nothing.
+    ///
+    /// Fork before you start tokio and connect. Otherwise create a runtime and a manager in the
+    /// child, and select that manager with `manager = …` if the parent has installed its own.
+    #[error(
+        "this process was forked after its lock manager had connected, so it cannot use that manager or its locks; \
+         create the manager after the fork"
+    )]
+    Forked,
 }
 
 /// Shows the message with its remedy, because `unwrap` and `main` print an error in this form.
@@ -306,6 +317,7 @@ impl fmt::Debug for LockError {
             #[cfg(feature = "queue")]
             Self::InvalidWorker { .. } => "InvalidWorker",
             Self::ShutDown { .. } => "ShutDown",
+            Self::Forked => "Forked",
         });
         fields.field("message", &self.to_string());
         if let Some(source) = self.source() {
@@ -672,7 +684,7 @@ impl LockError {
             Self::ResultMismatch { key, .. } | Self::UnreadableResult { key, .. } => Some(key),
             #[cfg(feature = "queue")]
             Self::InvalidWorker { .. } => None,
-            Self::AlreadyInstalled | Self::InvalidUrl { .. } => None,
+            Self::AlreadyInstalled | Self::InvalidUrl { .. } | Self::Forked => None,
         }
     }
 }

@@ -171,7 +171,7 @@ impl LeaseHandle {
 
     fn release_after(&mut self, end: HoldEnd, until: Until) -> Option<PendingRelease> {
         let state = std::mem::replace(&mut self.state, HandleState::Released);
-        if state == HandleState::Released {
+        if state == HandleState::Released || self.inner().context.is_inherited() {
             return None;
         }
         let handles = &self.inner().handles;

@@ -319,11 +319,15 @@ impl Lease {
     /// ```
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.inners().all(|lease| lease.notice_validity() == Validity::Held)
+        self.inners()
+            .all(|lease| lease.notice_validity() == Validity::Held && !lease.context.is_inherited())
     }
 
     /// Checks one part.
     pub(crate) fn check(&self) -> Result<(), LockError> {
+        if self.inner().context.is_inherited() {
+            return Err(LockError::Forked);
+        }
         let reason = match self.inner().notice_validity() {
             Validity::Held => return Ok(()),
             Validity::Lost(reason) => reason,

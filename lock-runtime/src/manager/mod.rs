@@ -59,7 +59,8 @@ pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 ///
 /// All clones share the backend connections and one background thread, which renews leases and
 /// retries releases. The thread stops and the connections close once the last clone, guard, lease
-/// and running call are gone.
+/// and running call are gone. A child process that is forked after the manager has connected
+/// cannot use it: see [`LockError::Forked`].
 ///
 /// | backend | connections of one manager |
 /// | --- | --- |
@@ -493,6 +494,9 @@ impl ManagerInner {
     /// a paused or simulated clock gets a separate `Acquirer`. `key` is only used in error
     /// messages.
     pub(crate) fn acquirer(&self, key: &Key) -> Result<Cow<'_, Arc<Acquirer>>, LockError> {
+        if self.context.is_inherited() {
+            return Err(LockError::Forked);
+        }
         let is_on_caller_runtime = match self.clock_source {
             ClockSource::Real => false,
             ClockSource::PausedOrReal => Clock::for_caller() == Clock::Paused,
@@ -563,6 +567,9 @@ const COMPENSATION_TIMEOUT: Duration = Duration::from_secs(4);
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
+    if manager.context.is_inherited() {
+        return;
+    }
     // Refuse only calls from outside a locked body. A running body may need more locks to finish.
     close_to(manager, Caller::Outside);
     let work = wait_and_release(Arc::clone(manager), grace);

@@ -10,4 +10,5 @@
 mod duplicate_path;
 mod exclusion;
 mod exits;
+mod fork;
 mod periodic;

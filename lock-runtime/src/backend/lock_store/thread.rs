@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
+use crate::background::fork::Process;
 use crate::background::runtime::boxed;
 use crate::background::thread::BackgroundThread;
 use crate::sync::Mutex;
@@ -19,7 +20,7 @@ use crate::sync::Mutex;
 /// The threads of dropped managers, kept for reuse instead of being stopped. A store may have
 /// opened connections on such a thread and left them in the application's connection pool. Stopping
 /// the thread would break those connections.
-static IDLE: Mutex<Vec<(Handle, BackgroundThread)>> = Mutex::new(Vec::new());
+static IDLE: Mutex<Vec<(Handle, BackgroundThread, Process)>> = Mutex::new(Vec::new());
 
 pub(super) struct StoreThread {
     handle: Handle,
@@ -30,8 +31,12 @@ pub(super) struct StoreThread {
 
 impl StoreThread {
     pub(super) fn new() -> io::Result<Self> {
-        let idle = IDLE.lock().pop();
-        let (handle, thread) = idle.map_or_else(|| BackgroundThread::start("lock-store"), Ok)?;
+        // A forked child inherits the list, but not the threads.
+        let idle = IDLE.lock().pop_if(|(_, _, process)| !process.is_parent());
+        let (handle, thread) = match idle {
+            Some((handle, thread, _)) => (handle, thread),
+            None => BackgroundThread::start("lock-store")?,
+        };
         Ok(Self {
             handle,
             requests: TaskTracker::new(),
@@ -49,7 +54,10 @@ impl StoreThread {
 
 impl Drop for StoreThread {
     fn drop(&mut self) {
-        let idle = self.thread.take().map(|thread| (self.handle.clone(), thread));
+        let idle = self
+            .thread
+            .take()
+            .map(|thread| (self.handle.clone(), thread, Process::current()));
         let requests = self.requests.clone();
         requests.close();
         // Add the thread to `IDLE` once its requests have finished. This task runs on that same

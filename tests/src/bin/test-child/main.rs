@@ -10,6 +10,7 @@
 mod connect;
 mod contend;
 mod exit;
+mod fork;
 mod lock;
 mod nested;
 mod periodic;
@@ -25,6 +26,7 @@ fn main() {
         ["cron", url, expression, log] => periodic::cron(url, expression, log),
         ["exit", ref arguments @ ..] => exit::run(arguments),
         ["etcd"] => stores::serve_etcd(),
+        ["fork", url] => fork::run(url),
         ["kubernetes"] => stores::serve_kubernetes(),
         ["lock", ref arguments @ ..] => lock::run(arguments),
         ["mysql"] => stores::serve_mysql(),
@@ -34,7 +36,7 @@ fn main() {
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | cron | etcd | exit | kubernetes | lock | mysql | nested | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | cron | etcd | exit | fork | kubernetes | lock | mysql | nested | periodic | queue | sqlite, and its arguments"
         ),
     }
 }

@@ -25,6 +25,7 @@ use tokio::sync::{Notify, oneshot};
 use super::batch::{Batch, KEPT_BYTES, Operation, PendingReplies, Replies};
 use crate::backend::net::stream::Stream;
 use crate::background::clock::{BootInstant, Clock};
+use crate::background::fork::Process;
 use crate::background::runtime::boxed;
 use crate::sync::Mutex;
 
@@ -46,6 +47,8 @@ struct Shared {
     queue: Mutex<RedisResult<Queue>>,
     driver: AtomicWaker,
     driver_thread: ThreadId,
+    /// A forked child must not write to the socket, because the parent would read the reply.
+    process: Process,
     /// True if the driver has something to write.
     has_work: AtomicBool,
     is_closing: AtomicBool,
@@ -93,6 +96,7 @@ impl Multiplexer {
             queue: Mutex::new(Ok(Queue::default())),
             driver: AtomicWaker::new(),
             driver_thread: thread::current().id(),
+            process: Process::current(),
             has_work: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             answered: AtomicU64::new(0),
@@ -132,7 +136,7 @@ impl Multiplexer {
             // `sender` is dropped, so the caller gets the connection's error.
             Err(_) => false,
         };
-        let saves_switch = is_quiet && thread::current().id() != shared.driver_thread;
+        let saves_switch = is_quiet && thread::current().id() != shared.driver_thread && !shared.process.is_parent();
         // A write that is blocked replaces the driver's waker, so the driver must poll again.
         let mut without_waker = Context::from_waker(Waker::noop());
         if !saves_switch || !matches!(shared.poll_write(&mut without_waker), Poll::Ready(Ok(()))) {
