@@ -176,24 +176,27 @@ impl Worker {
         self
     }
 
-    /// Sets how often an idle worker looks for jobs that nothing has announced. Announced jobs
-    /// start at once, whatever this is. It must be above zero. The default is 10 s, 500 ms on
-    /// PostgreSQL, and never on `memory://`.
+    /// Sets how often an idle worker looks for jobs. Most jobs are announced, and need no poll. The
+    /// others start up to one interval late, so **choose a delay that you can accept for any job**.
+    /// It must be above zero. The default is 10 s, 500 ms on PostgreSQL, and never on `memory://`.
     ///
-    /// PostgreSQL announces no job that is enqueued in your transaction, and none at all through a
-    /// pooler without a `notifications_url`. After a worker was killed or frozen, a job may also
-    /// wait this long. A long interval slows down the queue's metrics too.
+    /// A job waits for a poll if its announcement is lost, or goes to a worker that was killed or
+    /// frozen. PostgreSQL announces no job that is enqueued in your transaction, and none at all
+    /// through a pooler without a `notifications_url`. A long interval slows down the queue's
+    /// metrics too.
     ///
     /// On PostgreSQL with notifications, this is how often the whole fleet looks. Two workers keep
-    /// the shortest interval, and the others poll about every 5 s. If both are killed or frozen
-    /// within two intervals and a few seconds, a job may wait for those 5 s, or for the interval if
-    /// that is longer. So may a job whose notification is lost while both have no free slot.
+    /// the shortest interval, and only they know when scheduled jobs and retries are due. The
+    /// others poll about every 5 s, or at their interval if that is longer. If both are killed or
+    /// frozen, it can take three intervals and about 10 s to replace them. Until then, every
+    /// scheduled job and retry may wait for such a poll. So may a job whose announcement is lost
+    /// while both have no free slot.
     ///
     /// ```
     /// use std::time::Duration;
     ///
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
-    /// locks.worker().poll_interval(Duration::from_secs(60)).run().await?;
+    /// locks.worker().poll_interval(Duration::from_secs(2)).run().await?;
     /// # Ok(())
     /// # }
     /// ```
