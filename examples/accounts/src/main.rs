@@ -13,6 +13,7 @@ use axum::routing::{get, post};
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockError, LockManager, ShieldLayer, distributed_lock};
 use sqlx::PgPool;
+use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Debug, thiserror::Error)]
 enum BankError {
@@ -111,12 +112,20 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .route("/transfer/{from}/{to}/{amount}", post(post_transfer))
         .route("/role", get(role))
         .layer(ShieldLayer::new());
-    let server = axum::serve(listener, routes.with_state(pool));
-    server
-        .with_graceful_shutdown(async { drop(tokio::signal::ctrl_c().await) })
-        .await?;
-
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let server = axum::serve(listener, routes.with_state(pool)).with_graceful_shutdown(async move {
+        tokio::select! {
+            _ = sigterm.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+    });
+    tokio::select! {
+        served = server => served?,
+        // Before the shutdown, the schedule ends only if it cannot start.
+        ended = totals => ended??,
+    }
+    // Another replica can then lead at once, and not only after the grace period.
     leadership.resign().await;
     locks.shutdown(Duration::from_secs(5)).await;
-    Ok(totals.await??)
+    Ok(())
 }

@@ -1,5 +1,5 @@
-//! Startup and shutdown of the `orders` example. The shutdown steps are ordered so that a deploy
-//! fails no requests and leaves no locks behind.
+//! Startup and shutdown of the `orders` example. A deploy fails no requests, loses no jobs, and
+//! leaves no locks behind.
 
 mod error_response;
 mod metrics;
@@ -8,7 +8,6 @@ mod routes;
 use std::convert::Infallible;
 use std::env;
 use std::error::Error;
-use std::future::IntoFuture;
 use std::io;
 use std::time::Duration;
 
@@ -16,8 +15,8 @@ use axum::Router;
 use lock_runtime::{LockManager, ShieldLayer};
 use orders_service::Shop;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 pub use crate::error_response::ShopFailure;
 pub use crate::routes::routes;
@@ -25,15 +24,16 @@ pub use crate::routes::routes;
 /// How long a load balancer may keep sending requests after the service was told to stop. Allow a
 /// few seconds more in Kubernetes.
 pub const DRAIN: Duration = Duration::from_secs(2);
-/// How long running work gets to finish at each shutdown step. All steps must finish before the
-/// process is killed, which Kubernetes does after 30 s.
-const GRACE: Duration = Duration::from_secs(7);
+/// How long running jobs and ticks get to finish, once the last request is answered. Kubernetes
+/// kills the process 30 s after SIGTERM.
+const GRACE: Duration = Duration::from_secs(10);
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
 /// Serves requests, and runs jobs and a schedule, until the process is told to stop.
 ///
 /// # Errors
-/// Returns an error if the lock server is unreachable at startup, or if the address is in use.
+/// Returns an error if the lock server is unreachable at startup, if the address is in use, or if
+/// the worker or the schedule cannot start.
 pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     let told_to_stop = told_to_stop()?;
     // A handler that holds a lock keeps running when its client disconnects.
@@ -47,63 +47,30 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
 
     let listener = TcpListener::bind(variable("ORDERS_ADDRESS", "127.0.0.1:3000")).await?;
     println!("listening on http://{}", listener.local_addr()?);
-    let (stop_http, http_stops) = oneshot::channel::<()>();
-    let http = axum::serve(listener, routes.with_state(shop.clone()))
-        // A dropped sender also starts the shutdown.
-        .with_graceful_shutdown(async { drop(http_stops.await) });
-    let http = tokio::spawn(http.into_future());
 
-    let (stop_worker, worker_stops) = oneshot::channel::<()>();
-    let worker = locks.worker().state(shop.clone()).grace(GRACE);
-    let mut worker = tokio::spawn(worker.run_until(worker_stops));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(locks.worker().state(shop.clone()).run());
+    // One replica runs each tick.
+    let heartbeat = locks.lock("heartbeat").name("heartbeat");
+    tasks.spawn(heartbeat.every(HEARTBEAT, async |tick| {
+        println!("a replica is up at {tick:?}");
+        Ok::<_, Infallible>(())
+    }));
+    tasks.spawn(shop.clone().keep_counting());
 
-    // One replica runs each tick. The schedule ends when the manager shuts down.
-    let heartbeat = locks
-        .lock("heartbeat")
-        .name("heartbeat")
-        .every(HEARTBEAT, async |tick| {
-            println!("a replica is up at {tick:?}");
-            Ok::<_, Infallible>(())
-        });
-    let heartbeat = tokio::spawn(heartbeat);
-
-    let counting = tokio::spawn(keep_counting(shop));
-
+    let server = axum::serve(listener, routes.with_state(shop)).with_graceful_shutdown(async {
+        told_to_stop.await;
+        println!("stopping");
+        sleep(DRAIN).await;
+    });
     tokio::select! {
-        () = told_to_stop => println!("stopping"),
-        // The worker only ends here if it failed to start.
-        ended = &mut worker => return Ok(ended??),
+        served = server => served?,
+        // Before the shutdown, a task ends only if it cannot start.
+        Some(ended) = tasks.join_next() => ended??,
     }
-    // First stop the task that never ends by itself. Otherwise the shutdown below would wait the
-    // whole grace period for it.
-    counting.abort();
-    // Then stop HTTP while locks are still available, so that requests that are waiting for a lock
-    // can finish.
-    sleep(DRAIN).await;
-    drop(stop_http);
-    match timeout(GRACE, http).await {
-        Ok(served) => served??,
-        Err(_) => println!("some requests take too long; they are stopped with their locks"),
-    }
-    // Then stop the worker, now that requests no longer enqueue jobs. Another worker runs the jobs
-    // that this one does not finish.
-    drop(stop_worker);
-    worker.await??;
-    // Shut down the lock manager last. Any work that still holds a lock has exceeded its grace
-    // period, and now loses its lease.
-    locks.shutdown(Duration::ZERO).await;
-    heartbeat.await??;
+    locks.shutdown(GRACE).await;
     println!("every lock is released");
     Ok(())
-}
-
-/// Counts orders forever, and starts again after a lock error.
-async fn keep_counting(shop: Shop) {
-    loop {
-        let Err(error) = shop.keep_counting().await;
-        eprintln!("counting orders: {error}");
-        sleep(Duration::from_secs(1)).await;
-    }
 }
 
 /// Returns an environment variable, or `otherwise` if it is empty or not set.

@@ -5,11 +5,10 @@ mod database;
 mod error;
 mod mail;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lock_runtime::{Fence, Lease, LockManager, LostReason, current, distributed_lock};
+use lock_runtime::{Fence, Lease, LockError, LockManager, LostReason, current, distributed_lock};
 
 pub use crate::database::{Database, State};
 pub use crate::error::ShopError;
@@ -124,13 +123,14 @@ impl Shop {
     /// then another one takes over.
     ///
     /// # Errors
-    /// Returns an error if the lock cannot be acquired or is lost.
-    #[distributed_lock(key = "counting", ttl = "10s", on_conflict = "retry", wait = "24h", manager = self.locks)]
-    pub async fn keep_counting(&self) -> Result<Infallible, ShopError> {
-        loop {
+    /// Returns [`LockError::ShutDown`] when the manager shuts down.
+    pub async fn keep_counting(self) -> Result<(), LockError> {
+        let election = self.locks.lock("counting").name("counting");
+        let count = async |_| loop {
             println!("orders shipped: {}", self.database.count(State::Shipped));
             tokio::time::sleep(COUNTING).await;
-        }
+        };
+        election.ttl(Duration::from_secs(10)).lead(count).await
     }
 
     /// Returns the state of an order. Reading needs no lock.

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::JobState;
-use lock_tests::{RedisServer, eventually, eventually_blocking};
+use lock_tests::{Backend, RedisServer, Remote, Topology, eventually, eventually_blocking, on_each_server};
 use orders::DRAIN;
+use orders_service::Shop;
 
-use crate::replica::{CURRENT, DEADLINE, NEXT, Orders, Response, send_post};
+use crate::replica::{CURRENT, DEADLINE, NEXT, Orders, Response, post, send_post};
 
 #[test]
 fn endless_task_does_not_delay_exit() {
@@ -22,12 +23,72 @@ fn endless_task_does_not_delay_exit() {
     let began = Instant::now();
     let (status, output) = orders.stop();
     assert!(status.success(), "{status}: {output}");
-    // Waiting for the whole grace period would take 7 s.
+    // Waiting for the whole grace period would take 10 s.
     assert!(
         began.elapsed() < Duration::from_secs(6),
         "it took {:?}",
         began.elapsed()
     );
+}
+
+/// Redlock has neither jobs nor schedules.
+#[test]
+fn worker_that_cannot_start_stops_the_service() {
+    let servers = Remote::start(Topology::Redlock, Duration::ZERO);
+    let (status, output) = Orders::start(CURRENT, Some(&servers.url())).ended();
+    assert_eq!(status.code(), Some(1), "{output}");
+}
+
+/// Each replica is stopped while it has requests and a backlog of jobs. It has the only worker, so
+/// its shutdown nearly always meets a running job. `LOCK_TESTS_SCALE=25` makes 50 rounds.
+#[on_each_server]
+#[tokio::test(flavor = "multi_thread")]
+async fn sigterm_under_load_loses_and_repeats_no_job(backend: Backend) {
+    const BACKLOG: u64 = 20;
+    let rounds = 2 * std::env::var("LOCK_TESTS_SCALE").map_or(1, |scale| scale.parse().unwrap());
+    let server = backend.start();
+    let url = server.url();
+    let builder = LockManager::builder().url(&url).namespace("orders:");
+    let locks = builder.connect().await.unwrap();
+    let (queue, shop) = (locks.queue(), Shop::new(locks.clone()));
+    let (mut order, mut expected, mut printed) = (0, Vec::new(), String::new());
+    for round in 0..rounds {
+        let mut replica = Orders::start(CURRENT, Some(&url));
+        let (began, mut is_told) = (Instant::now(), false);
+        while replica.is_running() {
+            assert!(began.elapsed() < DEADLINE, "{}", replica.output());
+            if !is_told && replica.output().contains("mail for order") {
+                replica.terminate();
+                is_told = true;
+            }
+            if queue.counts().await.unwrap().due >= BACKLOG {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                continue;
+            }
+            order += 2;
+            queue.enqueue(shop.tell_customer(order, "hello")).await.unwrap();
+            expected.push(format!("mail for order {order}: hello"));
+            // The request fails once the replica has stopped listening.
+            if let Ok(response) = post(&replica.address, &format!("/orders/{}/cancel", order + 1)) {
+                assert_eq!(response.status, 204, "{response:?}");
+                expected.push(format!("mail for order {}: it was cancelled", order + 1));
+            }
+        }
+        let (status, output) = replica.ended();
+        assert!(status.success(), "round {round}: {status}: {output}");
+        printed += &output;
+        let counts = queue.counts().await.unwrap();
+        assert_eq!([counts.running, counts.retrying, counts.dead], [0; 3], "round {round}");
+        assert!(!server.is_held("orders:mail"), "round {round}");
+    }
+    let last = Orders::start(CURRENT, Some(&url));
+    eventually("every job has run", DEADLINE, async || server.job_count("orders:") == 0).await;
+    printed += &last.stop().1;
+    let mut sent = Vec::from_iter(printed.lines().filter(|line| line.starts_with("mail for order")));
+    sent.sort_unstable();
+    expected.sort_unstable();
+    assert_eq!(sent, expected);
+    println!("{} jobs in {rounds} rounds", sent.len());
 }
 
 /// The addresses of the replicas that receive requests, and the results of those requests.

@@ -66,6 +66,10 @@ impl Orders {
         self.output.lock().unwrap().clone()
     }
 
+    pub(crate) fn is_running(&mut self) -> bool {
+        self.process.ended().is_none()
+    }
+
     pub(crate) fn post(&self, path: &str) -> Response {
         post(&self.address, path).unwrap()
     }
