@@ -12,7 +12,7 @@ impl StoreFixture {
         self.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap()
     }
 
-    async fn sweep(&self, limit: u32, sweep: DeadJobAction) -> u64 {
+    pub(super) async fn sweep(&self, limit: u32, sweep: DeadJobAction) -> u64 {
         let now = self.count().await.now;
         self.store.sweep_dead(now, limit, sweep, TIMEOUT).await.unwrap()
     }

@@ -386,6 +386,7 @@ macro_rules! conformance {
                 result_notifies_workers
                 cancellation_notifies_workers_of_next_job
                 retry_notifies_workers
+                retry_of_all_dead_letters_wakes_a_worker_for_each
                 success_notifies_waiters
                 dead_letter_notifies_waiters
                 cancellation_notifies_waiters

@@ -3,7 +3,7 @@
 use tokio::time::timeout;
 
 use super::*;
-use crate::backend::jobs::Cancellation;
+use crate::backend::jobs::{Cancellation, DeadJobAction};
 use crate::backend::{SubscribeTo, Subscription};
 
 impl StoreFixture {
@@ -69,6 +69,30 @@ pub(in crate::backend) async fn retry_notifies_workers(fixture: StoreFixture) {
     let subscription = fixture.subscribe_jobs().await;
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
     expect_message(subscription).await;
+}
+
+/// No worker polls here, so none can pass a wake-up on.
+pub(in crate::backend) async fn retry_of_all_dead_letters_wakes_a_worker_for_each(fixture: StoreFixture) {
+    for group in ["a", "b", "c"] {
+        fixture.dead(group).await;
+    }
+    let mut workers = Vec::new();
+    for _ in 0..3 {
+        let poll = LeaseJobsRequest {
+            idle_for: Some(LONG),
+            ..request(1, LONG)
+        };
+        let own = fixture.subscribe(&fixture.store.channel_of(poll.worker_id)).await;
+        workers.push((own, fixture.subscribe_jobs().await));
+        fixture.lease(&poll).await;
+    }
+    assert_eq!(fixture.sweep(10, DeadJobAction::Retry).await, 3);
+    for (own, all) in workers {
+        tokio::select! {
+            () = expect_message(own) => {}
+            () = expect_message(all) => {}
+        }
+    }
 }
 
 pub(in crate::backend) async fn success_notifies_waiters(fixture: StoreFixture) {

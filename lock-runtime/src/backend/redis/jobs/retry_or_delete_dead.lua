@@ -11,16 +11,20 @@ local refusal = begin()
 if refusal then
   return refusal
 end
-local must_notify = false
+local leasable = 0
 for _, id in ipairs(found) do
   local record = read(id)
-  if ARGV[3] == '1' then
-    must_notify = retry(id, record) or must_notify
-  else
+  if ARGV[3] ~= '1' then
     finish(id, record, 'c:')
+  elseif retry(id, record) then
+    leasable = leasable + 1
   end
 end
-if must_notify then
-  announce_due()
+-- Wake a worker for each job. Otherwise each worker would wake the next, one round trip later.
+for _ = 1, leasable do
+  if not wake_worker() then
+    notify()
+    break
+  end
 end
 return #found
