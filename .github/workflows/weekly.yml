@@ -31,4 +31,4 @@ jobs:
       - if: ${{ !cancelled() }}
         run: |
           cargo deny check
-          cd lock-etcd && cargo update && cargo deny check --allow duplicate
+          cd extras/lock-etcd && cargo update && cargo deny check --allow duplicate

@@ -102,7 +102,7 @@ impl Flags {
         }
         let (mut steps, base) = (EACH_MERGE.to_vec(), changes::base(shell));
         for step @ (name, _) in STORES {
-            if changes::touches(shell, &base, &format!("lock-{name}")) {
+            if changes::touches(shell, &base, &format!("extras/lock-{name}")) {
                 steps.push(*step);
             } else {
                 eprintln!("{name}: skipped, because lock-{name} has not changed since {base}");
@@ -165,7 +165,7 @@ fn format(shell: &Shell) -> Result<()> {
         .context("`cargo fmt --all` puts it right")?;
     shell
         .run(&mut etcd::cargo(shell, "fmt --check"))
-        .context("`cargo fmt` in lock-etcd puts it right")
+        .context("`cargo fmt` in extras/lock-etcd puts it right")
 }
 
 /// Runs clippy. `--locked` also checks that Cargo.lock matches the manifests.
@@ -288,7 +288,7 @@ fn oldest_toolchain(shell: &Shell) -> Result<()> {
     etcd::provide_protoc(shell)?;
     for packages in [
         "--workspace --exclude=lock-mysql",
-        "--manifest-path=lock-etcd/Cargo.toml",
+        "--manifest-path=extras/lock-etcd/Cargo.toml",
     ] {
         let mut command = shell.command(toolchain.join("bin/cargo"));
         command.arg("check").args(packages.split(' '));

@@ -126,5 +126,5 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
 
 /// Returns a cargo command in the workspace of `lock-etcd`.
 pub(crate) fn cargo(shell: &Shell, arguments: &str) -> Command {
-    shell.cargo_in("lock-etcd", arguments)
+    shell.cargo_in("extras/lock-etcd", arguments)
 }

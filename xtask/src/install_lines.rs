@@ -19,17 +19,17 @@ const PROGRAMS: [&str; 8] = [
     "lock-runtime/src/guide/protecting_data.md",
     "lock-runtime/src/guide/leaders.md",
     "lock-runtime/src/guide/production.md",
-    "lock-mysql/README.md",
-    "lock-etcd/README.md",
+    "extras/lock-mysql/README.md",
+    "extras/lock-etcd/README.md",
     KUBERNETES,
 ];
-const KUBERNETES: &str = "lock-kubernetes/README.md";
+const KUBERNETES: &str = "extras/lock-kubernetes/README.md";
 
 /// The pages whose second install lines replace some of the first for an application with AWS-LC.
 const WITH_AWS_LC: [&str; 4] = [
     "lock-runtime/src/guide/protecting_data.md",
     "lock-runtime/src/guide/postgres.md",
-    "lock-mysql/README.md",
+    "extras/lock-mysql/README.md",
     KUBERNETES,
 ];
 
@@ -72,7 +72,7 @@ pub(crate) fn with_each_kube(shell: &Shell) -> Result<()> {
         project.run(page.install_lines(0)?)?;
         project.run(&format!(
             r#"cargo add {versions} tokio tracing-subscriber --features tokio/signal
-            cp "$clone/lock-kubernetes/examples/controller.rs" src/main.rs
+            cp "$clone/extras/lock-kubernetes/examples/controller.rs" src/main.rs
             cargo build --quiet"#
         ))?;
         project.has_one_version_of("kube")?;
@@ -92,7 +92,7 @@ fn newest_releases_are_shared(shell: &Shell) -> Result<()> {
     let project = Project::new(shell)?;
     project.run(&format!(
         r#"cargo add --path "$clone/lock-runtime" --features actix-web,axum,metrics-0_25,sqlx,tonic
-        for store in etcd kubernetes mysql; do cargo add --path "$clone/lock-$store"; done
+        for store in etcd kubernetes mysql; do cargo add --path "$clone/extras/lock-$store"; done
         cargo add --ignore-rust-version axum metrics-exporter-prometheus {SHARED}"#
     ))?;
     SHARED.split(' ').try_for_each(|name| project.has_one_version_of(name))
@@ -112,14 +112,14 @@ fn aws_lc_lines_add_no_ring(shell: &Shell) -> Result<()> {
 }
 
 fn oldest_sqlx_has_features_of_mysql(shell: &Shell) -> Result<()> {
-    let manifest = fs::read_to_string(shell.root().join("lock-mysql/Cargo.toml"))?;
+    let manifest = fs::read_to_string(shell.root().join("extras/lock-mysql/Cargo.toml"))?;
     let bound = manifest
         .lines()
         .find_map(|line| line.strip_prefix("sqlx = { version = ")?.split('"').nth(1));
     let bound = bound.context("lock-mysql names no version of sqlx")?;
     Project::new(shell)?.run(&format!(
         r#"cargo add sqlx@={bound}
-        cargo add --path "$clone/lock-mysql" --features tls-aws-lc-rs
+        cargo add --path "$clone/extras/lock-mysql" --features tls-aws-lc-rs
         cargo generate-lockfile"#
     ))
 }

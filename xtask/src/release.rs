@@ -39,7 +39,11 @@ pub(crate) fn docs_rs(shell: &Shell) -> Result<()> {
     // docs.rs does not have our `.cargo/config.toml`, which Cargo finds by the working directory.
     let elsewhere = tempfile::tempdir()?;
     for name in CRATES.into_iter().chain(["lock-etcd"]) {
-        let path = shell.root().join(name).join("Cargo.toml");
+        let parent = match name {
+            "lock-macros" | "lock-runtime" => "",
+            _ => "extras",
+        };
+        let path = shell.root().join(parent).join(name).join("Cargo.toml");
         let manifest = fs::read_to_string(&path)?;
         let setting = |name| docs_rs_setting(&manifest, name);
         let mut command = shell.cargo(["doc", "--no-deps", "--features", &setting("features").join(",")]);

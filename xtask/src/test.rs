@@ -62,7 +62,7 @@ pub(crate) fn run(shell: &Shell) -> Result<()> {
     tests.and(shell.run(cargo_test(shell, LIBRARY).arg("--doc")))
 }
 
-/// Runs the example in `lock-cli/tests/cli/shop.rs`, and saves its page for the guide.
+/// Runs the example in `extras/lock-cli/tests/cli/shop.rs`, and saves its page for the guide.
 ///
 /// # Errors
 /// When a program is missing, or the page does not show the example.

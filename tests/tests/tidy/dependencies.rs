@@ -17,7 +17,7 @@ fn every_dependency_has_a_comment() {
     };
     let declared = [
         declared("Cargo.toml", "[workspace.dependencies]"),
-        declared("lock-etcd/Cargo.toml", "[dependencies]"),
+        declared("extras/lock-etcd/Cargo.toml", "[dependencies]"),
     ]
     .concat();
     assert!(
@@ -162,7 +162,7 @@ fn declared_once(line: &str) -> bool {
 
 /// Returns the packages of the workspaces that have a published crate.
 fn packages() -> Vec<Value> {
-    [".", "lock-etcd"].map(packages_of).concat()
+    [".", "extras/lock-etcd"].map(packages_of).concat()
 }
 
 /// Returns the packages of the workspace in `folder`, for this platform. Its Cargo.lock must be up

@@ -39,7 +39,7 @@ fn postgres_sql_changes_only_with_its_version() {
 
 #[test]
 fn mysql_sql_changes_only_with_its_version() {
-    let folder = "lock-mysql/src";
+    let folder = "extras/lock-mysql/src";
     let version = pinned_version(folder, MYSQL);
     assert_has(folder, "schema.rs", &format!("VERSION: i64 = {version};"));
     assert_has(folder, "schema.sql", &format!("VALUES (1, {version},"));

@@ -17,11 +17,11 @@ fn every_file_starts_with_module_comment() {
 fn library_comments_are_wrapped_at_100_columns() {
     let mut findings = Vec::new();
     for (folder, extension) in [
-        ("lock-kubernetes/src", ".rs"),
-        ("lock-cli/src", ".rs"),
-        ("lock-etcd/src", ".rs"),
+        ("extras/lock-kubernetes/src", ".rs"),
+        ("extras/lock-cli/src", ".rs"),
+        ("extras/lock-etcd/src", ".rs"),
         ("lock-macros/src", ".rs"),
-        ("lock-mysql/src", ".rs"),
+        ("extras/lock-mysql/src", ".rs"),
         ("lock-runtime/src", ".rs"),
         ("lock-runtime/src", ".lua"),
         ("lock-runtime/src", ".sql"),

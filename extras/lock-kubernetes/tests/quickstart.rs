@@ -1,10 +1,10 @@
 //! Runs the quickstart example on Kubernetes.
 
-#[path = "../../examples/src/bin/quickstart/conflict.rs"]
+#[path = "../../../examples/src/bin/quickstart/conflict.rs"]
 mod conflict;
-#[path = "../../examples/src/bin/quickstart/lost.rs"]
+#[path = "../../../examples/src/bin/quickstart/lost.rs"]
 mod lost;
-#[path = "../../examples/src/bin/quickstart/stale.rs"]
+#[path = "../../../examples/src/bin/quickstart/stale.rs"]
 mod stale;
 
 use kube::config::Kubeconfig;
