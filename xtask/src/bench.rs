@@ -11,7 +11,7 @@ use crate::shell::Shell;
 use crate::{baseline, build_cost, kubernetes, mysql, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
-const MANIFEST: &str = "tests/bench/Cargo.toml";
+const MANIFEST: &str = "tests/tools/bench/Cargo.toml";
 /// The subcommand for PostgreSQL, and the prefix of its scenarios.
 const POSTGRES: &str = "postgres";
 /// The prefixes of the scenarios that run on both Redis and PostgreSQL.

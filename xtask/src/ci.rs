@@ -204,7 +204,7 @@ fn fuzz_targets(shell: &Shell) -> Result<()> {
     // A check links nothing, so libFuzzer need not be built.
     shell.run(
         shell
-            .cargo_in("tests/fuzz", "check")
+            .cargo_in("tests/tools/fuzz", "check")
             .env("CUSTOM_LIBFUZZER_PATH", "/not/built/libfuzzer.a"),
     )
 }

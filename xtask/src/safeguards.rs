@@ -16,7 +16,7 @@ const LIST: &str = include_str!("../../tests/safeguards.txt");
 
 struct Safeguard {
     name: &'static str,
-    /// A suite in `tests/tests`, `unit`, or `accounts/` and a suite of that example.
+    /// A suite in `tests`, `unit`, or `accounts/` and a suite of that example.
     suite: &'static str,
     test: &'static str,
     /// The file below `lock-runtime/src`, a text in it, and its replacement.

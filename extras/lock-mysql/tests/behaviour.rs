@@ -7,16 +7,16 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
-#[path = "../../../tests/tests/behaviour/holders.rs"]
+#[path = "../../../tests/behaviour/holders.rs"]
 mod holders;
-#[path = "../../../tests/tests/behaviour/once.rs"]
+#[path = "../../../tests/behaviour/once.rs"]
 mod once;
-#[path = "../../../tests/tests/behaviour/periodic.rs"]
+#[path = "../../../tests/behaviour/periodic.rs"]
 mod periodic;
 #[allow(dead_code, reason = "it serves the whole suite")]
-#[path = "../../../tests/tests/behaviour/support.rs"]
+#[path = "../../../tests/behaviour/support.rs"]
 mod support;
-#[path = "../../../tests/tests/behaviour/values.rs"]
+#[path = "../../../tests/behaviour/values.rs"]
 mod values;
 
 use lock_mysql::MySqlStore;

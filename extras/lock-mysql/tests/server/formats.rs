@@ -1,5 +1,5 @@
 //! What one version stores, the next one must read, and write in the same way. If a test here
-//! fails, follow "Changing a format" in CONTRIBUTING.md. `tests/tests/formats` pins the keys and
+//! fails, follow "Changing a format" in CONTRIBUTING.md. `tests/formats` pins the keys and
 //! values that a store is given.
 
 use lock_runtime::Fence;

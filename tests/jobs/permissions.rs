@@ -10,7 +10,7 @@ use crate::support::{
     until_postponed, waiting,
 };
 
-const GUIDE: &str = include_str!("../../../lock-runtime/src/guide/redis.md");
+const GUIDE: &str = include_str!("../../lock-runtime/src/guide/redis.md");
 
 /// Returns the guide's minimal ACL rules, plus the rules in its table row that starts with `row`.
 pub(crate) fn rules(row: &str) -> Vec<&'static str> {

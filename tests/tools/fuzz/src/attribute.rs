@@ -14,59 +14,59 @@ use error::Errors;
 
 // A proc-macro crate cannot export functions, so its modules are included by path. They must be at
 // the crate root, because they import each other through `crate::`.
-#[path = "../../../lock-macros/src/args.rs"]
+#[path = "../../../../lock-macros/src/args.rs"]
 mod args;
-#[path = "../../../lock-macros/src/async_trait.rs"]
+#[path = "../../../../lock-macros/src/async_trait.rs"]
 mod async_trait;
-#[path = "../../../lock-macros/src/body.rs"]
+#[path = "../../../../lock-macros/src/body.rs"]
 mod body;
-#[path = "../../../lock-macros/src/borrowed_types.rs"]
+#[path = "../../../../lock-macros/src/borrowed_types.rs"]
 mod borrowed_types;
-#[path = "../../../lock-macros/src/check/mod.rs"]
+#[path = "../../../../lock-macros/src/check/mod.rs"]
 mod check;
-#[path = "../../../lock-macros/src/compensation.rs"]
+#[path = "../../../../lock-macros/src/compensation.rs"]
 mod compensation;
-#[path = "../../../lock-macros/src/drop_order.rs"]
+#[path = "../../../../lock-macros/src/drop_order.rs"]
 mod drop_order;
-#[path = "../../../lock-macros/src/duration.rs"]
+#[path = "../../../../lock-macros/src/duration.rs"]
 mod duration;
-#[path = "../../../lock-macros/src/erased_return_type.rs"]
+#[path = "../../../../lock-macros/src/erased_return_type.rs"]
 mod erased_return_type;
-#[path = "../../../lock-macros/src/error.rs"]
+#[path = "../../../../lock-macros/src/error.rs"]
 mod error;
-#[path = "../../../lock-macros/src/expand.rs"]
+#[path = "../../../../lock-macros/src/expand.rs"]
 mod expand;
-#[path = "../../../lock-macros/src/item.rs"]
+#[path = "../../../../lock-macros/src/item.rs"]
 mod item;
-#[path = "../../../lock-macros/src/option_value.rs"]
+#[path = "../../../../lock-macros/src/option_value.rs"]
 mod option_value;
-#[path = "../../../lock-macros/src/param_attributes.rs"]
+#[path = "../../../../lock-macros/src/param_attributes.rs"]
 mod param_attributes;
-#[path = "../../../lock-macros/src/params.rs"]
+#[path = "../../../../lock-macros/src/params.rs"]
 mod params;
-#[path = "../../../lock-macros/src/patterns.rs"]
+#[path = "../../../../lock-macros/src/patterns.rs"]
 mod patterns;
-#[path = "../../../lock-macros/src/placeholder_expr.rs"]
+#[path = "../../../../lock-macros/src/placeholder_expr.rs"]
 mod placeholder_expr;
-#[path = "../../../lock-macros/src/plan.rs"]
+#[path = "../../../../lock-macros/src/plan.rs"]
 mod plan;
-#[path = "../../../lock-macros/src/queue_check/mod.rs"]
+#[path = "../../../../lock-macros/src/queue_check/mod.rs"]
 mod queue_check;
-#[path = "../../../lock-macros/src/queue_expand.rs"]
+#[path = "../../../../lock-macros/src/queue_expand.rs"]
 mod queue_expand;
-#[path = "../../../lock-macros/src/stack.rs"]
+#[path = "../../../../lock-macros/src/stack.rs"]
 mod stack;
-#[path = "../../../lock-macros/src/suggest.rs"]
+#[path = "../../../../lock-macros/src/suggest.rs"]
 mod suggest;
-#[path = "../../../lock-macros/src/syntax.rs"]
+#[path = "../../../../lock-macros/src/syntax.rs"]
 mod syntax;
-#[path = "../../../lock-macros/src/template.rs"]
+#[path = "../../../../lock-macros/src/template.rs"]
 mod template;
-#[path = "../../../lock-macros/src/tokens.rs"]
+#[path = "../../../../lock-macros/src/tokens.rs"]
 mod tokens;
-#[path = "../../../lock-macros/src/unused_parameters.rs"]
+#[path = "../../../../lock-macros/src/unused_parameters.rs"]
 mod unused_parameters;
-#[path = "../../../lock-macros/src/used_variables.rs"]
+#[path = "../../../../lock-macros/src/used_variables.rs"]
 mod used_variables;
 
 /// Separates the options from the function in the input.

@@ -59,7 +59,7 @@ fn sources_have_no_todo_ignore_or_should_panic() {
     let mut findings = Vec::new();
     for file in files("", ".rs") {
         // These tests check that a placeholder body compiles under the attribute.
-        let a_case = file.is_under("tests/tests/shapes") || file.is_under(FIXTURES);
+        let a_case = file.is_under("tests/shapes") || file.is_under(FIXTURES);
         let undone = (!a_case).then_some(&undone);
         for (number, line) in file.text.lines().enumerate() {
             if let Some(word) = words.iter().chain(undone).find(|word| line.contains(word.as_str())) {

@@ -50,7 +50,7 @@ async fn restore(sample: &Sample) -> Fixture {
 /// All other tests begin with a new schema, so they would not notice a missing migration.
 #[test]
 fn upgrade_gives_the_tables_and_permissions_of_a_new_schema() {
-    let guide = include_str!("../../../lock-runtime/src/guide/postgres.md");
+    let guide = include_str!("../../lock-runtime/src/guide/postgres.md");
     let grants: String = guide.lines().filter(|line| line.starts_with("GRANT ")).collect();
     let catalog = "SELECT concat_ws(' ', relname, relacl, reloptions, pg_get_indexdef(c.oid), attnum, attname,
             atttypid::regtype, attcollation, attnotnull, pg_get_expr(adbin, adrelid))

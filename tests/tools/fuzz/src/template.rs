@@ -8,7 +8,7 @@ use lock_runtime::Key;
 
 use template::{Access, Part, Placeholder};
 
-#[path = "../../../lock-macros/src/template.rs"]
+#[path = "../../../../lock-macros/src/template.rs"]
 mod template;
 
 /// The characters that can separate two placeholders in a template.

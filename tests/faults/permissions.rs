@@ -45,7 +45,7 @@ async fn minimal_user(server: &RedisServer) -> LockManager {
 
 /// Returns the `ACL SETUSER` command from the guide.
 fn documented() -> Vec<String> {
-    let guide = include_str!("../../../lock-runtime/src/guide/redis.md");
+    let guide = include_str!("../../lock-runtime/src/guide/redis.md");
     let (_, command) = guide
         .split_once("```text\nACL SETUSER locker")
         .expect("the guide has the command");
@@ -127,7 +127,7 @@ async fn user_limited_to_namespace_can_acquire_and_wait() {
 #[tokio::test]
 async fn documented_acl_suffices_for_shared_permits_and_multi_key() {
     let server = RedisServer::start();
-    let guide = include_str!("../../../lock-runtime/src/guide/redis.md");
+    let guide = include_str!("../../lock-runtime/src/guide/redis.md");
     let (_, row) = guide
         .split_once("| `shared`, `permits` | `")
         .expect("the guide has the row");

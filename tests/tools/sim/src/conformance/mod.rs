@@ -226,7 +226,7 @@ impl Step {
 /// Returns the source of a library script. `name` is the lowercase name of its `static`.
 #[allow(clippy::expect_used, reason = "a case cannot run without its script")]
 pub fn library_script(name: &str) -> String {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../lock-runtime/src/backend/redis/lua");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../lock-runtime/src/backend/redis/lua");
     let read = |file: &str| std::fs::read_to_string(folder.join(file)).expect(file);
     // The statics are private. Their declarations say which files make up each script.
     let (module, start) = (read("../scripts.rs"), format!("static {}:", name.to_uppercase()));

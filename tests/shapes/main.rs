@@ -2,12 +2,12 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::todo, reason = "a test may")]
 
-#[path = "../../ui/ok/advice.rs"]
+#[path = "../ui/ok/advice.rs"]
 mod advice;
 mod body;
 mod compensation;
 mod drop_order;
-#[path = "../../ui/ok/every_option.rs"]
+#[path = "../ui/ok/every_option.rs"]
 #[allow(
     dead_code,
     let_underscore_drop,
@@ -15,7 +15,7 @@ mod drop_order;
     reason = "it is also built as a program of its own"
 )]
 mod every_option;
-#[path = "../../ui/ok/every_queue.rs"]
+#[path = "../ui/ok/every_queue.rs"]
 #[allow(
     dead_code,
     let_underscore_drop,
@@ -23,7 +23,7 @@ mod every_option;
     reason = "it is also built as a program of its own"
 )]
 mod every_queue;
-#[path = "../../ui/ok/every_shape.rs"]
+#[path = "../ui/ok/every_shape.rs"]
 mod every_shape;
 mod future_size;
 mod hygiene;
