@@ -94,11 +94,13 @@ fn readme_links_to_every_guide_page() {
     assert_none("README.md does not link to this page", missing.map(|page| page.path));
 }
 
-/// Doctests cannot use a database client, actix-web or tonic, so `examples/accounts` tests those blocks.
+/// Doctests cannot use a database client, actix-web or tonic, so other packages test those blocks.
 #[test]
-fn ignored_code_blocks_are_copies_from_accounts_example() {
+fn ignored_code_blocks_are_copies_of_tested_code() {
     let compact = |code: &str| code.split_whitespace().collect::<String>();
-    let example = files("examples/accounts", ".rs").into_iter();
+    let example = ["examples/accounts", "tests/integrations"]
+        .into_iter()
+        .flat_map(|folder| files(folder, ".rs"));
     let tested = compact(&example.map(|file| file.text).collect::<String>());
     let pages = files("lock-runtime/src/guide", ".md").into_iter();
     let pages = pages.map(|page| page.text).collect::<String>() + &read("README.md");
@@ -118,7 +120,7 @@ fn ignored_code_blocks_are_copies_from_accounts_example() {
     assert!(!blocks.is_empty());
     let untested = blocks.into_iter().filter(|block| !tested.contains(&compact(block)));
     assert_none(
-        "examples/accounts does not contain this code",
+        "neither examples/accounts nor tests/integrations contains this code",
         untested.map(str::to_owned),
     );
 }

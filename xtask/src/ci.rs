@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
 use crate::{
-    accounts, bench, changes, dependencies, etcd, fault_runs, install_lines, kubernetes, mysql, packages, readme,
+    bench, changes, dependencies, etcd, fault_runs, install_lines, integrations, kubernetes, mysql, packages, readme,
     release, safeguards, servers, test,
 };
 
@@ -40,7 +40,7 @@ const EACH_MERGE: &[Step] = &[
     ("suites", test::suites),
     ("doctests", test::doctests),
     ("compile-fail", test::compile_fail),
-    ("accounts", accounts::test),
+    ("integrations", integrations::test),
 ];
 
 /// These run each night, and also for a merge that changes the crate `lock-NAME`.
@@ -58,7 +58,7 @@ const EACH_NIGHT: &[Step] = &[
     ("plain cargo", test::plain_cargo),
     ("fuzz targets", fuzz_targets),
     ("feature sets", feature_sets),
-    ("lints of accounts", accounts::lint),
+    ("lints of integrations", integrations::lint),
     ("links in programs", programs_documentation),
     ("models", models),
     ("simulation", simulation),
@@ -66,15 +66,15 @@ const EACH_NIGHT: &[Step] = &[
     ("chaos", test::short_chaos),
     ("soak", soak),
     ("payments", |shell| fault_runs::payments(shell, 300)),
-    ("pgpool", accounts::behind_pgpool),
+    ("pgpool", integrations::behind_pgpool),
     ("pgbouncer", test::behind_pgbouncer),
     ("server valkey-9.1", |shell| test::run_on(shell, "valkey-9.1")),
     ("server redis-8.8", |shell| test::run_on(shell, "redis-8.8")),
     ("server postgres-14", |shell| test::run_on(shell, "postgres-14")),
     ("server postgres-18", |shell| test::run_on(shell, "postgres-18")),
     ("aws-lc", test::with_aws_lc),
-    ("clients", accounts::other_clients),
-    ("sqlx versions", accounts::with_each_sqlx),
+    ("clients", integrations::other_clients),
+    ("sqlx versions", integrations::with_each_sqlx),
     ("kube versions", install_lines::with_each_kube),
     ("install lines", install_lines::check),
     ("newest dependencies", dependencies::newest),

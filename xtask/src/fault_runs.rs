@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use crate::shell::Shell;
-use crate::{accounts, baseline, packages, test};
+use crate::{baseline, integrations, packages, test};
 
 /// Runs the deterministic simulation, in an optimized build.
 ///
@@ -80,8 +80,8 @@ fn build_chaos(shell: &Shell, root: &Path, target: &Path) -> Result<PathBuf> {
 /// When a server is missing, or a payment is not booked exactly once.
 pub(crate) fn payments(shell: &Shell, count: u32) -> Result<()> {
     packages::missing(shell, &[packages::REDIS, packages::POSTGRES].concat()).provide(shell)?;
-    // Build the service together with the example's tests, so that both share one build.
-    shell.run(&mut accounts::cargo(shell, "test --locked --no-run --quiet"))?;
+    // Build the service together with the integration tests, so that both share one build.
+    shell.run(&mut integrations::cargo(shell, "test --locked --no-run --quiet"))?;
     // The clients mostly wait, so the debug build of the tests is fast enough.
     test::build_chaos(shell)?;
     let programs = shell.target().join("debug");

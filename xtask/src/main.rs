@@ -1,6 +1,5 @@
 //! `cargo xtask …`: the only entry point for development tasks.
 
-mod accounts;
 mod baseline;
 mod bench;
 mod build_cost;
@@ -11,6 +10,7 @@ mod etcd;
 mod fault_runs;
 mod flags;
 mod install_lines;
+mod integrations;
 mod kubernetes;
 mod mysql;
 mod packages;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::accounts;
+use crate::integrations;
 use crate::packages::{self, OPENSSL, PGBOUNCER, PGPOOL, POSTGRES, REDIS};
 use crate::readme::copy_repository;
 use crate::shell::Shell;
@@ -16,7 +16,7 @@ const LIST: &str = include_str!("../../tests/safeguards.txt");
 
 struct Safeguard {
     name: &'static str,
-    /// A suite in `tests`, `unit`, or `accounts/` and a suite of that example.
+    /// A suite in `tests`, `unit`, or `integrations/` and a suite of that workspace.
     suite: &'static str,
     test: &'static str,
     /// The file below `lock-runtime/src`, a text in it, and its replacement.
@@ -70,8 +70,10 @@ impl Safeguard {
             command.env("CARGO_TARGET_DIR", shell.target().join("safeguards/target"));
             command.env("CARGO_INCREMENTAL", "1").env("RUST_BACKTRACE", "0");
             command.current_dir(copy);
-            match (self.suite, self.suite.strip_prefix("accounts/")) {
-                (_, Some(suite)) => command.args(["--test", suite]).current_dir(copy.join(accounts::FOLDER)),
+            match (self.suite, self.suite.strip_prefix("integrations/")) {
+                (_, Some(suite)) => command
+                    .args(["--test", suite])
+                    .current_dir(copy.join(integrations::FOLDER)),
                 ("unit", _) => command.args(["--package=lock-runtime", "--features=__all_tests", "--lib"]),
                 (suite, _) => command.args(["--package=lock-tests", "--test", suite]),
             };

@@ -69,8 +69,3 @@ pub async fn shutdown(locks: LockManager) {
     tokio::time::sleep(Duration::from_secs(2)).await;
     locks.shutdown(Duration::from_secs(20)).await;
 }
-
-/// The doctests of this page need sqlx, which the library's own tests do not build.
-#[cfg(doctest)]
-#[doc = include_str!("../../../lock-runtime/src/guide/protecting_data.md")]
-mod protecting_data {}

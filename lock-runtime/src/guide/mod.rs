@@ -2,7 +2,7 @@
 //! attribute's options and errors.
 //!
 //! Examples that need a database client, actix-web or tonic may be marked as not tested. Their
-//! tests are in `examples/accounts`.
+//! tests are in `tests/integrations` and `examples/accounts`.
 
 // The pages are also read as Markdown, so each begins with a summary and with the files that its
 // links point to. `<!--` hides those lines from rustdoc, up to the `-->` that follows them.
@@ -20,7 +20,7 @@ use crate::*;
 #[doc = include_str!("getting_started.md")]
 pub mod getting_started {}
 
-// The doctests of this page need sqlx, so `examples/accounts` runs them.
+// The doctests of this page need sqlx, so `tests/integrations` runs them.
 #[cfg(not(doctest))]
 #[doc(alias = "once", alias = "idempotency", alias = "transaction", alias = "outbox")]
 /// Protecting data: a payment that is booked once, lost leases, tied transactions, fencing tokens

@@ -1,4 +1,4 @@
-//! Sends payments to three replicas of `examples/accounts/tests/chaos/service.rs`:
+//! Sends payments to three replicas of `tests/integrations/chaos_service.rs`:
 //! `cargo xtask payments`.
 //!
 //! Clients hang up at random, and send each payment again until they have two receipts for it. The

@@ -1,5 +1,5 @@
-//! The example `accounts`, which is a separate workspace. It tests the features for sqlx and the
-//! web frameworks.
+//! The workspace `tests/integrations`, which includes the example `accounts`. It tests the features
+//! for sqlx and the web frameworks.
 
 use std::fs;
 use std::process::Command;
@@ -9,9 +9,16 @@ use anyhow::{Context, Result};
 use crate::packages;
 use crate::shell::Shell;
 
-pub(crate) const FOLDER: &str = "examples/accounts";
+pub(crate) const FOLDER: &str = "tests/integrations";
+const EXAMPLE: &str = "examples/accounts";
+/// How the paths to other packages begin in the two manifests, with the folders that they mean.
+const OTHER_PACKAGES: [(&str, &str); 3] = [
+    ("\"../../lock-runtime", "lock-runtime"),
+    ("\"../../tests/support", "tests/support"),
+    ("\"../../tests\"", "tests\""),
+];
 
-/// Runs the example's tests.
+/// Runs the tests of both packages.
 ///
 /// # Errors
 /// When a server is missing, or a test fails.
@@ -19,7 +26,7 @@ pub(crate) fn test(shell: &Shell) -> Result<()> {
     with_database(shell, &mut cargo(shell, "test --locked --no-fail-fast"))
 }
 
-/// Runs the example's tests that need Pgpool-II.
+/// Runs the tests that need Pgpool-II.
 ///
 /// # Errors
 /// When a server is missing, or a test fails.
@@ -28,12 +35,15 @@ pub(crate) fn behind_pgpool(shell: &Shell) -> Result<()> {
     shell.run(&mut cargo(shell, "test --locked --test pgpool"))
 }
 
-/// Checks the example's format, and runs clippy.
+/// Checks the format, and runs clippy.
 ///
 /// # Errors
 /// When either check fails.
 pub(crate) fn lint(shell: &Shell) -> Result<()> {
-    shell.run(&mut cargo(shell, "fmt --check"))?;
+    shell.run(&mut cargo(
+        shell,
+        "fmt --check --package accounts --package lock-integrations",
+    ))?;
     shell.run(&mut cargo(
         shell,
         "clippy --locked --all-targets --test=* -- -D warnings",
@@ -66,21 +76,22 @@ pub(crate) fn with_each_sqlx(shell: &Shell) -> Result<()> {
     ] {
         let copy = shell.target().join("dependencies").join(format!("accounts-{version}"));
         shell.run(shell.command("rm").arg("-rf").arg(&copy))?;
-        let mut list = shell.command("git");
         for file in shell
-            .read(list.arg("ls-files").current_dir(shell.root().join(FOLDER)))?
+            .read(shell.command("git").args(["ls-files", FOLDER, EXAMPLE]))?
             .lines()
         {
-            let text = fs::read_to_string(shell.root().join(FOLDER).join(file))?;
-            let text = text.replace("\"../..", &format!("\"{}", shell.root().display()));
+            let mut text = fs::read_to_string(shell.root().join(file))?;
+            for (old, new) in changes {
+                text = text.replace(old, new);
+            }
+            for (relative, folder) in OTHER_PACKAGES {
+                text = text.replace(relative, &format!("\"{}", shell.root().join(folder).display()));
+            }
             fs::create_dir_all(copy.join(file).parent().context("a file has a folder")?)?;
-            fs::write(
-                copy.join(file),
-                changes.iter().fold(text, |text, (old, new)| text.replace(old, new)),
-            )?;
+            fs::write(copy.join(file), text)?;
         }
-        shell.run(cargo(shell, "update").current_dir(&copy))?;
-        with_database(shell, cargo(shell, task).current_dir(&copy))?;
+        shell.run(cargo(shell, "update").current_dir(copy.join(FOLDER)))?;
+        with_database(shell, cargo(shell, task).current_dir(copy.join(FOLDER)))?;
     }
     Ok(())
 }
@@ -98,7 +109,7 @@ fn with_database(shell: &Shell, command: &mut Command) -> Result<()> {
     shell.run(command.env("DATABASE_URL", server.url()).env("RUST_TEST_THREADS", "6"))
 }
 
-/// Returns a cargo command in the example's folder.
+/// Returns a cargo command in the workspace's folder.
 pub(crate) fn cargo(shell: &Shell, arguments: &str) -> Command {
     shell.cargo_in(FOLDER, arguments)
 }

@@ -27,7 +27,7 @@ struct Replica {
 impl Replica {
     fn start(bank: &Bank, framework: &str) -> Self {
         println!("{framework}");
-        let mut payments = command(env!("CARGO_BIN_EXE_payments"));
+        let mut payments = command(env!("CARGO_BIN_EXE_payments-example"));
         payments
             .arg(framework)
             .env("DATABASE_URL", bank.server.url())
