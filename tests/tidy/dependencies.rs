@@ -7,27 +7,23 @@ use serde_json::Value;
 use crate::{assert_none, read, root};
 
 #[test]
-fn every_dependency_has_a_comment() {
-    let declared = |manifest, table| {
+fn every_dependency_has_reason_above_it() {
+    let mut findings = Vec::new();
+    for (manifest, table) in [
+        ("Cargo.toml", "[workspace.dependencies]"),
+        ("extras/lock-etcd/Cargo.toml", "[dependencies]"),
+    ] {
         let manifest = read(manifest);
         let (_, dependencies) = manifest.split_once(table).unwrap();
         let (dependencies, _) = dependencies.split_once("\n[").unwrap();
-        let lines = dependencies.lines().filter(|line| line.contains(" = "));
-        lines.map(str::to_owned).collect::<Vec<_>>()
-    };
-    let declared = [
-        declared("Cargo.toml", "[workspace.dependencies]"),
-        declared("extras/lock-etcd/Cargo.toml", "[dependencies]"),
-    ]
-    .concat();
-    assert!(
-        declared.len() > 10,
-        "this test does not find the dependencies: {declared:?}"
-    );
-    let silent = declared
-        .into_iter()
-        .filter(|line| line.split_once(" # ").is_none_or(|(_, reason)| reason.is_empty()));
-    assert_none("say in the same line what it is for", silent);
+        assert!(dependencies.contains("\nlock-runtime = "), "{dependencies}");
+        for (above, line) in dependencies.lines().zip(dependencies.lines().skip(1)) {
+            if line.starts_with(char::is_alphabetic) && !above.starts_with("# ") {
+                findings.push(line.to_owned());
+            }
+        }
+    }
+    assert_none("say in the line above what it is for", findings);
 }
 
 #[test]
