@@ -289,10 +289,11 @@ pub enum LockError {
     Forked,
 }
 
-/// Shows the message with its remedy, because `unwrap` and `main` print an error in this form.
+/// Shows the message first, and then its causes and the variant, because `unwrap` and `main` print
+/// an error in this form.
 impl fmt::Debug for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut fields = f.debug_struct(match self {
+        let variant = match self {
             Self::Conflict { .. } => "Conflict",
             Self::Unavailable { .. } => "Unavailable",
             Self::Lost { .. } => "Lost",
@@ -318,12 +319,12 @@ impl fmt::Debug for LockError {
             Self::InvalidWorker { .. } => "InvalidWorker",
             Self::ShutDown { .. } => "ShutDown",
             Self::Forked => "Forked",
-        });
-        fields.field("message", &self.to_string());
-        if let Some(source) = self.source() {
-            fields.field("source", &source);
+        };
+        write!(f, "{self}")?;
+        for cause in std::iter::successors(self.source(), |&cause| cause.source()) {
+            write!(f, ": {cause}")?;
         }
-        fields.finish()
+        write!(f, " (LockError::{variant})")
     }
 }
 
@@ -712,11 +713,11 @@ mod tests {
     }
 
     #[test]
-    fn unwrap_shows_variant_and_remedy() {
-        let text = format!("{:?}", LockError::NoManager { key: None });
-        assert!(
-            text.starts_with("NoManager") && text.contains("`set_default`"),
-            "{text}"
+    fn debug_shows_message_then_cause_and_variant() {
+        let error = LockError::backend(None, "no reply", Some(std::io::Error::other("reset").into()));
+        assert_eq!(
+            format!("{error:?}"),
+            "lock backend unavailable: no reply: reset (LockError::Unavailable)"
         );
     }
 
