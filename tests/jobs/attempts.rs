@@ -230,7 +230,7 @@ async fn job_with_invalid_option_becomes_dead_letter_after_one_hour() {
         let job = get_job(locks, ticket).await;
         assert_eq!(job.cause(), cause);
         assert!(job.last_error().unwrap().contains("renew"), "{job:?}");
-        let warnings = traces.events(|event| event.is_warning() && event.fields.say(&ticket.to_string()));
+        let warnings = traces.events(|event| event.is_warning() && event.shown("ticket") == [ticket.to_string()]);
         assert!(warnings[0].fields.say("could not start") && warnings[0].fields.say("renew"));
     }
     worker.stop().await;

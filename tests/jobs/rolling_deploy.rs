@@ -216,7 +216,7 @@ async fn job_of_compatible_version_runs() {
         until_done(locks, ticket).await;
         worker.stop().await;
         assert_eq!(shop.finished().last().unwrap(), ran_as, "{to}");
-        let warnings = traces.events(|event| event.is_warning() && event.fields.get("ticket") == ticket.to_string());
+        let warnings = traces.events(|event| event.is_warning() && event.shown("ticket") == [ticket.to_string()]);
         assert_eq!(warnings.len(), usize::from(to.contains("removed")), "{to}");
         for warning in warnings {
             assert_eq!(warning.fields.get("unknown"), "removed");

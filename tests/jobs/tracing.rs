@@ -82,10 +82,10 @@ async fn dead_letter_logs_warning_with_function_key_ticket_and_reason() {
         until_dead(locks, ticket).await;
         let warned = async || {
             let mut events = events_with("no stock");
-            events.retain(|event| event.is_warning() && event.fields.get("ticket") == ticket.to_string());
+            events.retain(|event| event.is_warning() && event.shown("ticket") == [ticket.to_string()]);
             events.iter().any(|event| {
-                event.fields.get("key") == format!("traced:{name}")
-                    && event.fields.get("function") == "jobs::functions::ship_traced"
+                event.shown("key") == [format!("traced:{name}")]
+                    && event.shown("function") == ["jobs::functions::ship_traced"]
             })
         };
         eventually("a warning about the dead letter", TIMEOUT, warned).await;
@@ -214,6 +214,20 @@ async fn failure_warnings_are_throttled_and_include_error_sources() {
     let chain = "the invoice was not written: the printer is on fire";
     let warnings = traces.events(|event| event.level == tracing::Level::WARN && event.fields.say(chain));
     assert!((1..=4).contains(&warnings.len()), "{}", warnings.len());
-    assert_eq!(warnings[0].fields.get("function"), "jobs::tracing::invoice");
-    assert!(warnings[0].fields.get("key").starts_with("invoice:"));
+    assert_eq!(warnings[0].shown("function"), ["jobs::tracing::invoice"]);
+    assert!(warnings[0].shown("key")[0].starts_with("invoice:"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letter_names_its_job_if_only_errors_are_logged() {
+    let traces = Traces::with_filter(|metadata| *metadata.level() == tracing::Level::ERROR);
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
+    let locks = LockManager::in_memory();
+    let ticket = locks.queue().enqueue(invoice(&locks, 7)).await.unwrap();
+    let worker = WorkerTask::start(locks.worker().state(locks.clone()));
+    until_dead(&locks, ticket).await;
+    worker.stop().await;
+    let errors = traces.warnings("dead letter");
+    assert_eq!(errors[0].shown("ticket"), [ticket.to_string()]);
+    assert_eq!(errors[0].shown("key"), ["invoice:7"]);
 }

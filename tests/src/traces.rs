@@ -98,6 +98,14 @@ impl Traced {
         self.level <= Level::WARN
     }
 
+    /// The values of a field in this event and in the spans around it, as a log line shows them.
+    pub fn shown(&self, name: &str) -> Vec<&str> {
+        let all = self.spans.iter().map(|(_, fields)| fields).chain([&self.fields]);
+        all.map(|fields| fields.get(name))
+            .filter(|value| !value.is_empty())
+            .collect()
+    }
+
     fn new(metadata: &Metadata<'_>, record: impl FnOnce(&mut Fields)) -> Traced {
         let mut fields = Fields::default();
         record(&mut fields);

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use tracing::field::Empty;
-use tracing::{Span, debug, error, warn, warn_span};
+use tracing::{Level, Span, debug, error, span_enabled, warn, warn_span};
 use uuid::Uuid;
 
 use crate::backend::jobs::{DeadJob, JobResult, LeasedJob, SettleReply};
@@ -16,15 +16,19 @@ use crate::jobs::declare::payload::Payload;
 use crate::key::Key;
 use crate::telemetry::redaction::{shown, unless_redacted};
 
-/// Logs an event that names its job, because not every log format shows the fields of spans.
+/// Logs an event in the span of a job. The event names the job only if that span is filtered out.
 macro_rules! log_job {
     ($level:ident, $context:expr, $job:expr, $($rest:tt)+) => {
-        $level!(
-            function = Payload::decode(&$job.payload).ok().map(|payload| payload.function),
-            ticket = %$job.id,
-            key = %shown(&Key::from($job.group.as_str()), $context.redact_keys),
-            $($rest)+
-        )
+        if span_enabled!(Level::WARN) {
+            $level!($($rest)+);
+        } else {
+            $level!(
+                function = Payload::decode(&$job.payload).ok().map(|payload| payload.function),
+                ticket = %$job.id,
+                key = %shown(&Key::from($job.group.as_str()), $context.redact_keys),
+                $($rest)+
+            );
+        }
     };
 }
 
