@@ -129,7 +129,7 @@ async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
     page.goto(&served.url).await.unwrap();
     until_in(page, "problems", "the disk is full (2 attempts").await;
     until_in(page, "problems", "the mailbox 7 is full").await;
-    until_in(page, "schedules", "report").await;
+    until_in(page, "schedules-title", "besides 1 under Problems").await;
     until_in(page, "schedules", "sweep").await;
     until_in(page, "jobs", "waits for web-1").await;
     until_in(page, "jobs-title", "902 more").await;
@@ -168,7 +168,7 @@ async fn page_shows_ticket_of_each_job_and_why_it_waits() {
     input.send_keys("mail:7\n").await.unwrap();
     for (list, ticket, what) in [
         ("dead", dead, "dead for "),
-        ("jobs", failing, "enqueued "),
+        ("problems", failing, "enqueued "),
         ("jobs", behind, "behind a failing job"),
         ("later", later, "2096"),
     ] {
@@ -177,6 +177,7 @@ async fn page_shows_ticket_of_each_job_and_why_it_waits() {
             until_in(page, id, what).await;
         }
     }
+    assert_eq!(page.find_all(Locator::Css("#jobs li")).await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
