@@ -58,7 +58,7 @@ impl Grant {
             deadline,
             next_renewal: next_renewal(timing.sent, options),
             granted_at: timing.replied,
-            place: None,
+            local_position: None,
             hand_offs,
         };
         // Until this renewal, a short stall would cost the lease.

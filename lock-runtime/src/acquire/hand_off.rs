@@ -43,7 +43,7 @@ impl Waiters for WaitQueues {
                 deadline,
                 next_renewal: next_renewal(now, &options),
                 granted_at: now,
-                place: None,
+                local_position: None,
                 hand_offs: Some(Box::new(HandOffBudget {
                     left: budget.left - 1,
                     ..*budget
@@ -68,10 +68,10 @@ impl Waiters for WaitQueues {
         names.any(|exclusive| self.with(|queues| queues.of_lock(&exclusive).next().is_some()))
     }
 
-    fn vacate(&self, lease: &LeaseInner, place: BootInstant) {
+    fn abandon_position(&self, lease: &LeaseInner, local_position: BootInstant) {
         let now = lease.clock.now();
         for key in lease.claim.keys.all() {
-            self.with(|queues| queues.vacancies.add(key.name().into(), place, now));
+            self.with(|queues| queues.abandoned.add(key.name().into(), local_position, now));
         }
     }
 
@@ -139,7 +139,7 @@ impl Queues {
             waiter: next.claim.become_successor()?,
             value: next.claim.get().value.clone(),
             waited: next.waited(now),
-            calls: queue.places.len() as u64,
+            calls: queue.positions.len() as u64,
         })
     }
 

@@ -1,6 +1,7 @@
 //! Acquires a lease. Every call passes through the states in [`call`], whatever its mode and
 //! backend. `ARCHITECTURE.md` explains why no waiter starves, and why fencing tokens stay in order.
 
+mod abandoned_positions;
 mod acquirer;
 mod call;
 mod circuit_breaker;
@@ -14,11 +15,10 @@ mod long_wait;
 mod multi_key;
 mod own_releases;
 mod polls;
-mod position;
 mod queue;
 mod request;
+mod server_position;
 mod time_limits;
-mod vacancies;
 mod wait_queues;
 mod waiter;
 mod waiter_claim;

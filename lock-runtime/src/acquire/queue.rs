@@ -15,29 +15,29 @@ pub(super) type CallId = u64;
 
 #[derive(Default)]
 pub(super) struct Queue {
-    pub(super) places: BTreeSet<Place>,
+    pub(super) positions: BTreeSet<LocalPosition>,
     pub(super) last_reply: LastReply,
 }
 
 impl Queue {
     pub(super) fn first(&self) -> Option<CallId> {
-        self.places.first().map(|place| place.call)
+        self.positions.first().map(|position| position.call)
     }
 
     /// Returns the calls from first to last.
     pub(super) fn calls(&self) -> impl Iterator<Item = CallId> {
-        self.places.iter().map(|place| place.call)
+        self.positions.iter().map(|position| position.call)
     }
 
-    pub(super) fn has_call_before(&self, place: Place) -> bool {
-        self.places.first().is_some_and(|first| *first < place)
+    pub(super) fn has_call_before(&self, position: LocalPosition) -> bool {
+        self.positions.first().is_some_and(|first| *first < position)
     }
 }
 
-/// A place in a queue. The oldest place comes first.
+/// A position in a queue of this process. The oldest position comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
-    /// Since when the place has been taken, perhaps by an earlier call.
+pub(super) struct LocalPosition {
+    /// Since when the position has been taken, perhaps by an earlier call.
     pub(super) since: BootInstant,
     pub(super) call: CallId,
 }

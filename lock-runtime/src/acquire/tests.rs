@@ -1,12 +1,12 @@
 //! Tests the retries and the cleanup of an acquire, with a paused clock.
 
+mod abandoned_positions;
 mod circuit_breaker;
 mod grants;
 #[cfg(feature = "once")]
 mod large_results;
 mod multi_key;
 mod unlocked;
-mod vacancies;
 mod waiting;
 
 use std::collections::BTreeSet;

@@ -1,8 +1,8 @@
 //! The calls of this process that want a lock, and their wait queues: one for each key and mode.
 //!
-//! A queue is in arrival order. Only its first waiter polls the server and has a position there.
-//! The others sleep until they are first, or until there is room for them. In an overload, new
-//! calls take the places of those that give up (see [`Vacancies`]).
+//! A queue is in arrival order. Only its first waiter polls the server, and has a position there
+//! too. The others sleep until they are first, or until there is room for them. In an overload, new
+//! calls take the positions of those that give up (see [`AbandonedPositions`]).
 //!
 //! There are two ways to rouse a call. To *notify* it makes it look at its waiter and its queue
 //! again. To *wake* it also makes it send a request.
@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use super::queue::{CallId, LastReply, Place, Queue, QueueName};
-use super::vacancies::Vacancies;
+use super::abandoned_positions::AbandonedPositions;
+use super::queue::{CallId, LastReply, LocalPosition, Queue, QueueName};
 use super::waiter::{QueueEntry, Waiter};
 use crate::backend::Capabilities;
 use crate::background::clock::Clock;
@@ -54,7 +54,7 @@ pub(super) struct Queues {
     pub(super) waiters: BTreeMap<CallId, Box<Waiter>>,
     /// The queues that have a waiter.
     pub(super) by_name: BTreeMap<QueueName, Queue>,
-    pub(super) vacancies: Vacancies,
+    pub(super) abandoned: AbandonedPositions,
     last_id: CallId,
     /// The calls to notify once the mutex is unlocked.
     changed: Vec<Arc<Notify>>,
@@ -80,7 +80,7 @@ impl Queues {
         options.wait.holder?;
         let lengths = claim.keys.all().iter().map(|key| {
             let name = QueueName::new(key, options);
-            let len = self.by_name.get(&name).map_or(0, |queue| queue.places.len());
+            let len = self.by_name.get(&name).map_or(0, |queue| queue.positions.len());
             (len, name)
         });
         // Of equal lengths, the last name wins, whatever its hash is.
@@ -108,8 +108,8 @@ impl Queues {
     pub(super) fn give_up(&mut self, id: CallId, clock: Clock) -> Option<Box<Waiter>> {
         let waiter = self.remove(id)?;
         if let Some(name) = waiter.queue_name() {
-            if let Some(since) = waiter.place_to_leave() {
-                self.vacancies.add(Arc::clone(&name.lock), since, clock.now());
+            if let Some(since) = waiter.position_to_abandon() {
+                self.abandoned.add(Arc::clone(&name.lock), since, clock.now());
             }
             // The lock may be free, and the next call has not heard of that.
             if waiter.is_woken
@@ -162,11 +162,12 @@ impl Queues {
             let waiter = self.waiters.get(other);
             waiter.is_some_and(|waiter| waiter.claim.is_idle() && waiter.claim.get().keys.contain(lock))
         };
-        let behind = queue.places.range(entry.place..).skip(1);
-        behind.map(|place| place.call).filter(follows).collect()
+        let behind = queue.positions.range(entry.position..).skip(1);
+        behind.map(|position| position.call).filter(follows).collect()
     }
 
-    /// Adds a call to the queue `name`. It takes a vacancy there, or else the place of its arrival.
+    /// Adds a call to the queue `name`. It takes an abandoned position, or else that of its
+    /// arrival.
     fn join_queue(&mut self, id: CallId, name: QueueName) {
         let Some(waiter) = self.waiters.get_mut(&id) else {
             return;
@@ -178,21 +179,21 @@ impl Queues {
             "a call waits for one of its own keys, in its own mode"
         );
         let arrival = waiter.waiting_since();
-        let vacancy = match name.mode {
+        let abandoned = match name.mode {
             LockMode::Shared => None,
-            LockMode::Exclusive | LockMode::Permits(_) => self.vacancies.take(&name.lock, arrival),
+            LockMode::Exclusive | LockMode::Permits(_) => self.abandoned.take(&name.lock, arrival),
         };
-        let place = Place {
-            since: vacancy.unwrap_or(arrival),
+        let position = LocalPosition {
+            since: abandoned.unwrap_or(arrival),
             call: id,
         };
         let queue = self.by_name.entry(name.clone()).or_default();
-        if vacancy.is_some() && !queue.has_call_before(place) {
+        if abandoned.is_some() && !queue.has_call_before(position) {
             waiter.has_skipped_queue = true;
         }
         let first = queue.first();
-        queue.places.insert(place);
-        waiter.entry = Some(QueueEntry { queue: name, place });
+        queue.positions.insert(position);
+        waiter.entry = Some(QueueEntry { queue: name, position });
         // The first waiter now also polls for this call, so it must not sleep on.
         if let Some(first) = first
             && (self.never_polls(first) || (self.is_patient(first) && !self.is_patient(id)))
@@ -210,23 +211,23 @@ impl Queues {
         }
     }
 
-    /// Removes a place from its queue. The call that is first afterwards may have to take over.
+    /// Removes a position from its queue. The call that is first afterwards may have to take over.
     fn remove_entry(&mut self, entry: &QueueEntry) {
         debug_assert!(
             self.by_name
                 .get(&entry.queue)
-                .is_some_and(|queue| queue.places.contains(&entry.place)),
-            "a waiter's place is in the queue that it names"
+                .is_some_and(|queue| queue.positions.contains(&entry.position)),
+            "a waiter's position is in the queue that it names"
         );
         let Some(queue) = self.by_name.get_mut(&entry.queue) else {
             return;
         };
-        queue.places.remove(&entry.place);
+        queue.positions.remove(&entry.position);
         let Some(first) = queue.first() else {
             self.by_name.remove(&entry.queue);
             return;
         };
-        if queue.has_call_before(entry.place) && self.never_polls(first) {
+        if queue.has_call_before(entry.position) && self.never_polls(first) {
             self.wake(first);
         } else {
             self.notify(first);
@@ -298,7 +299,7 @@ impl Queues {
         if let Some(entry) = &waiter.entry
             && entry.queue.mode != LockMode::Exclusive
             && let Some(writers) = self.by_name.get(&QueueName::exclusive(Arc::clone(&entry.queue.lock)))
-            && writers.has_call_before(entry.place)
+            && writers.has_call_before(entry.position)
         {
             return;
         }

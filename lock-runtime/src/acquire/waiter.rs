@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::DropGuard;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::queue::{Place, Queue, QueueName};
+use super::queue::{LocalPosition, Queue, QueueName};
 use super::waiter_claim::WaiterClaim;
 use crate::background::clock::BootInstant;
 use crate::options::{LockMode, ResolvedOptions, Role};
@@ -19,7 +19,7 @@ pub(super) struct Waiter {
     pub(super) arrived: BootInstant,
     /// `None` if the call is in no queue. A removed waiter keeps its last entry.
     pub(super) entry: Option<QueueEntry>,
-    /// True if the call has taken a vacancy at the front of its queue.
+    /// True if the call has taken an abandoned position at the front of its queue.
     pub(super) has_skipped_queue: bool,
     /// True if the call was woken because it may now get the lock. Stays set until the call gets
     /// its reply, so that a second free permit wakes a different call.
@@ -35,7 +35,7 @@ pub(super) struct Waiter {
 /// Where a call waits.
 pub(super) struct QueueEntry {
     pub(super) queue: QueueName,
-    pub(super) place: Place,
+    pub(super) position: LocalPosition,
 }
 
 impl Waiter {
@@ -45,30 +45,30 @@ impl Waiter {
         let is_first = self
             .entry
             .as_ref()
-            .is_some_and(|entry| !queue.has_call_before(entry.place));
+            .is_some_and(|entry| !queue.has_call_before(entry.position));
         is_first || self.claim.is_stored()
     }
 
     /// Returns the time that determines the call's position in the server's wait queues.
     pub(super) fn waited(&self, now: BootInstant) -> Duration {
         match &self.entry {
-            // A place that the call has inherited on one key does not count on its other keys.
-            Some(entry) if !self.claim.get().keys.are_several() => now.since(entry.place.since),
+            // A position that the call has inherited on one key does not count on its other keys.
+            Some(entry) if !self.claim.get().keys.are_several() => now.since(entry.position.since),
             _ => now.since(self.waiting_since()),
         }
     }
 
-    /// Returns the time of the place that becomes vacant if the call gives up.
+    /// Returns the time of the position that a new call may take if this one gives up.
     ///
-    /// Readers need no vacancies, because they all fit, and a job comes back to its place. The
-    /// first place is passed on only once. Otherwise callers that give up sooner than any reply can
-    /// come would keep it forever.
-    pub(super) fn place_to_leave(&self) -> Option<BootInstant> {
+    /// Readers leave none, because they all fit, and a job comes back to its position. The
+    /// first position is passed on only once. Otherwise callers that give up sooner than any reply
+    /// can come would keep it forever.
+    pub(super) fn position_to_abandon(&self) -> Option<BootInstant> {
         let entry = self.entry.as_ref()?;
         if entry.queue.mode == LockMode::Shared || self.options.lease.role == Role::Job || self.has_skipped_queue {
             return None;
         }
-        Some(entry.place.since)
+        Some(entry.position.since)
     }
 
     pub(super) fn waiting_since(&self) -> BootInstant {

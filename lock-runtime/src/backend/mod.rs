@@ -151,8 +151,8 @@ impl Fences {
 pub(crate) struct AcquireRequest {
     /// The ttl of the lease if this request gets the lock.
     pub(crate) ttl: Duration,
-    /// How long the caller has waited, which determines its place in the wait queue. Zero puts it
-    /// behind all waiters.
+    /// How long the caller has waited, which determines its position in the wait queue. Zero puts
+    /// it behind all waiters.
     pub(crate) waited: Duration,
     /// How long the caller waits for a held lock in total. Zero if it does not wait.
     pub(crate) max_wait: Duration,

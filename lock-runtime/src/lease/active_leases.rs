@@ -48,8 +48,8 @@ pub(crate) trait Waiters: Send + Sync {
     /// Returns true if a call is in a queue for one of `keys`.
     fn has_queue_for(&self, keys: &Keys) -> bool;
 
-    /// Leaves the place of a call that was dropped during its body to a new call.
-    fn vacate(&self, lease: &LeaseInner, place: BootInstant);
+    /// Leaves the local position of a call that was dropped during its body to a new call.
+    fn abandon_position(&self, lease: &LeaseInner, local_position: BootInstant);
 
     /// Wakes the waiters that may get the lock after `released`, a single-key claim, is released.
     /// Call this just before sending the release, so that their requests follow it.

@@ -107,9 +107,9 @@ impl ActiveLeases {
         let ending = lease.start_release()?;
         // If a lock passes quickly, the calls of an overload give up in their bodies instead.
         if end == HoldEnd::Cancelled
-            && let Some(place) = lease.place
+            && let Some(local_position) = lease.local_position
         {
-            self.waiters.vacate(lease, place);
+            self.waiters.abandon_position(lease, local_position);
         }
         // The next waiter must not get a lock that may no longer exist, and only the server can
         // make it wait for a tied transaction.

@@ -192,7 +192,7 @@ pub(crate) fn unwatched(manager: &ManagerInner, options: &CallOptions) -> Arc<Le
         next_renewal: next_renewal(now, &options.lease),
         granted_at: now,
         hand_offs: None,
-        place: None,
+        local_position: None,
     };
     let context = Arc::clone(&manager.context);
     Arc::new(LeaseInner::new(

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::{AcquireCall, Acquisition, State};
 use crate::acquire::grant::{Grant, MAX_FENCES, Timing};
-use crate::acquire::position::Position;
 use crate::acquire::queue::LastReply;
 use crate::acquire::request::Request;
+use crate::acquire::server_position::ServerPosition;
 use crate::acquire::wait_queues::Queues;
 use crate::backend::{
     AcquireRequest, Acquired, BackendResult, Claim, POSITION_TTL, QueueRequest, SubscribeTo, WaitsFor,
@@ -110,7 +110,7 @@ impl AcquireCall<'_> {
         let queue = if waiter.polls_for(queue) {
             Some(PolledQueue {
                 key_index: waiter.queue_key().unwrap_or_default(),
-                calls: queue.places.len() as u64,
+                calls: queue.positions.len() as u64,
                 all_are_patient: queues.all_are_patient(self.id),
             })
         } else {
@@ -125,7 +125,7 @@ impl AcquireCall<'_> {
     }
 
     /// Builds the request for a position on the server.
-    fn next_position(&self, claim: &Claim, queue: &PolledQueue, now: BootInstant) -> Box<Position> {
+    fn next_position(&self, claim: &Claim, queue: &PolledQueue, now: BootInstant) -> Box<ServerPosition> {
         let context = self.acquirer.context();
         let lease = &self.options.lease;
         // Round to whole seconds to keep the value stable: PostgreSQL rewrites the waiter's row
@@ -170,7 +170,7 @@ impl AcquireCall<'_> {
             waits_for,
             only_looks: false,
         };
-        Box::new(Position {
+        Box::new(ServerPosition {
             subscription,
             claim: claim.clone(),
             request,

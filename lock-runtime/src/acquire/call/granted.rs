@@ -33,7 +33,7 @@ impl AcquireCall<'_> {
         );
         let mut lease = grant.lease;
         if lease.claim.is_contended {
-            lease.place = waiter.place_to_leave();
+            lease.local_position = waiter.position_to_abandon();
         }
         lease.granted_at = now;
         lease.next_renewal = lease.next_renewal.map(|due| due.max(now));

@@ -36,7 +36,7 @@
 //! With `on_unavailable = "run"`, an open breaker or an outage in `Failed` ends the call without a
 //! lease instead.
 //!
-//! A [`Position`] on the server is no state, because it lasts through several. In `Asking`, a call
+//! A [`ServerPosition`] is no state, because it lasts through several. In `Asking`, a call
 //! asks for one if it polls for a contended queue, and otherwise has none. It loses the position
 //! when it is `Failed` or `Late`, or `Refused` and not first in its queue. Only a call with a
 //! position gets notifications. On a server without wait queues, a position is only a subscription.
@@ -65,8 +65,8 @@ use super::deadlock::Cycle;
 use super::grant::{Grant, Timing};
 use super::own_releases::OwnReleases;
 use super::polls::Polls;
-use super::position::Position;
 use super::queue::CallId;
+use super::server_position::ServerPosition;
 use super::time_limits::TimeLimits;
 use super::wait_queues::Queues;
 use super::waiter::Waiter;
@@ -100,7 +100,7 @@ pub(super) struct AcquireCall<'a> {
     next_request: BootInstant,
     polls: Polls,
     /// `Some` if the call's last request asked for a position in the server's wait queue.
-    position: Option<Box<Position>>,
+    position: Option<Box<ServerPosition>>,
     contended: ContendedKeys,
     own_releases: OwnReleases,
     /// Counts the call in the outage log while its requests fail.

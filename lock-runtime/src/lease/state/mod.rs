@@ -58,8 +58,8 @@ pub(crate) struct LeaseInner {
     /// this time.
     pub(crate) granted_at: BootInstant,
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,
-    /// See [`NewLease::place`].
-    pub(crate) place: Option<BootInstant>,
+    /// See [`NewLease::local_position`].
+    pub(crate) local_position: Option<BootInstant>,
     /// The number of `LeaseHandle`s that keep the lease held.
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
@@ -164,7 +164,7 @@ impl LeaseInner {
             fence: grant.fence,
             granted_at: grant.granted_at,
             hand_offs: grant.hand_offs,
-            place: grant.place,
+            local_position: grant.local_position,
             metrics: options.metrics.granted(),
             first_release: options.hold_at_least.is_some().then(CancellationToken::new),
             options,

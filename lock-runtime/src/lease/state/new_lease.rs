@@ -19,8 +19,8 @@ pub(crate) struct NewLease {
     pub(crate) granted_at: BootInstant,
     /// `None` allows no hand-off: the lease is released to the backend.
     pub(crate) hand_offs: Option<Box<HandOffBudget>>,
-    /// The time of the place in a wait queue that becomes vacant if the body is cancelled.
-    pub(crate) place: Option<BootInstant>,
+    /// The time of the local position that the call abandons if its body is cancelled.
+    pub(crate) local_position: Option<BootInstant>,
 }
 
 impl NewLease {

@@ -31,7 +31,7 @@ fn lease(options: &CallOptions) -> LeaseInner {
         next_renewal: next_renewal(now, &resolved.lease),
         granted_at: now,
         hand_offs: None,
-        place: None,
+        local_position: None,
     };
     LeaseInner::new(grant, resolved.lease, Arc::new(context), Clock::Paused, telemetry)
 }

@@ -7,14 +7,14 @@ use crate::background::clock::BootInstant;
 use crate::options::LeaseOptions;
 
 /// The last request for a position, and the subscription to its notifications.
-pub(super) struct Position {
+pub(super) struct ServerPosition {
     pub(super) claim: Claim,
     pub(super) request: QueueRequest,
     pub(super) sent: BootInstant,
     pub(super) subscription: Box<dyn Subscription>,
 }
 
-impl Position {
+impl ServerPosition {
     pub(super) fn record_refusal(&mut self, refusal: &Refusal, polls: &mut Polls) {
         if self.request.request_number > 1 && !refusal.had_position {
             polls.record_missed_turn(self.sent);

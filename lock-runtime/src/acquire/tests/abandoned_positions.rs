@@ -1,4 +1,4 @@
-//! Tests which places new calls inherit from calls that have given up.
+//! Tests which positions new calls inherit from calls that have given up.
 
 use futures_util::future::join_all;
 
@@ -19,7 +19,7 @@ async fn head_start(backend: &MockBackend, manager: &Arc<ManagerInner>, keys: &s
 }
 
 #[tokio::test(start_paused = true)]
-async fn place_stays_vacant_for_as_long_as_it_was_taken() {
+async fn position_is_kept_for_as_long_as_it_was_taken() {
     for (pause, inherited) in [(0, 100), (99, 199), (100, 0)] {
         let (backend, manager) = refusing(AT_ONCE).manager();
         let options = waiting(LONG);
@@ -30,7 +30,7 @@ async fn place_stays_vacant_for_as_long_as_it_was_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_and_jobs_leave_no_vacancy() {
+async fn readers_and_jobs_leave_no_position() {
     let mut job = resolved(&waiting(LONG));
     (job.lease.role, job.head_start) = (crate::options::Role::Job, ms(10));
     for options in [resolved(&waiting(LONG).shared()), job] {
@@ -41,7 +41,7 @@ async fn readers_and_jobs_leave_no_vacancy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn vacancy_gives_no_head_start_to_reader_or_on_other_keys() {
+async fn abandoned_position_gives_no_head_start_to_reader_or_on_other_keys() {
     for (keys, options) in [
         ("k", waiting(LONG).shared()),
         ("z", waiting(LONG)),
@@ -54,8 +54,9 @@ async fn vacancy_gives_no_head_start_to_reader_or_on_other_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_first_place_is_passed_on_just_once() {
-    // A patient call waits behind the vacant place, or ahead of it. The last call polls after it.
+async fn only_first_position_is_passed_on_just_once() {
+    // A patient call waits behind the abandoned position, or ahead of it. The last call polls after
+    // it.
     for (patient_starts, is_inherited) in [(20, false), (0, true)] {
         let (backend, manager) = refusing(AT_ONCE).manager();
         let options = resolved(&waiting(LONG));
@@ -75,7 +76,7 @@ async fn only_first_place_is_passed_on_just_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_64_latest_vacancies_are_kept() {
+async fn only_64_latest_positions_are_kept() {
     let (backend, manager) = refusing(AT_ONCE).manager();
     let options = waiting(LONG);
     let call = async |start| {
@@ -87,7 +88,7 @@ async fn only_64_latest_vacancies_are_kept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_cancelled_body_leaves_vacancy() {
+async fn only_cancelled_body_leaves_its_position() {
     for (is_cancelled, inherited) in [(true, 100), (false, 0)] {
         let replies = [(AT_ONCE, BUSY), (ms(100), granted()), (AT_ONCE, BUSY), (AT_ONCE, BUSY)];
         let backend = MockBackend::default().acquires(replies.map(|(delay, reply)| (delay, Ok(reply))));
