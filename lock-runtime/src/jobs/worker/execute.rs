@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tracing::Instrument;
 use uuid::Uuid;
 
+use super::admission::{Admission, with_jitter};
 use super::report::Recorder;
 use super::telemetry;
-use super::turn::{Turn, with_jitter};
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
 use crate::error::LockError;
 use crate::error_text::{panic_message, storable};
@@ -92,15 +92,15 @@ impl WorkerContext {
 ///
 /// If this future is dropped, the body is dropped first, then the lock is released, and finally the
 /// job is returned to the queue.
-pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
+pub(super) async fn run_job(context: Arc<WorkerContext>, admission: Arc<Admission>) {
     let manager = &context.manager.0.context;
-    let job = &turn.job;
+    let job = &admission.job;
     let payload = Payload::decode(&job.payload);
     let span = telemetry::run_span(manager, payload.as_ref().ok(), job);
     let work = async {
-        let has_slot = turn.has_slot();
+        let has_slot = admission.has_slot();
         let result = match payload {
-            Ok(payload) => run_function(&context, &turn, payload).await,
+            Ok(payload) => run_function(&context, &admission, payload).await,
             Err(Undecodable::Newer(reason)) => JobResult::unsupported(FailureReason::Unreadable, &reason),
             Err(Undecodable::Broken(reason)) => JobResult::dead(FailureReason::Unreadable, &reason),
         };
@@ -108,7 +108,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
         if has_slot && let Some(report) = &mut *context.report.lock() {
             report.record(job, &result);
         }
-        match turn.settle(result.clone()).await {
+        match admission.settle(result.clone()).await {
             Ok(reply) => telemetry::run_settled(&span, job, &result, reply, manager),
             Err(failure) => telemetry::not_settled(manager, job, &failure.reason),
         }
@@ -116,10 +116,10 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, turn: Arc<Turn>) {
     work.instrument(span.clone()).await;
 }
 
-async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payload) -> JobResult {
-    let job = &turn.job;
+async fn run_function(context: &WorkerContext, admission: &Arc<Admission>, payload: Payload) -> JobResult {
+    let job = &admission.job;
     let path = &payload.function;
-    if !turn.has_slot() {
+    if !admission.has_slot() {
         return JobResult::Postponed {
             delay: with_jitter(SUSPECT_DELAY),
             error: Some(SUSPECT_ERROR.to_owned()),
@@ -139,7 +139,7 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
         function.path,
         payload.arguments,
         context.state.clone(),
-        Arc::clone(turn) as _,
+        Arc::clone(admission) as _,
     );
     let running_job = RunningJob {
         key: job.group.as_str().into(),
@@ -154,7 +154,7 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
     };
     let running = ambient.scope((function.run)(job_run.clone()));
     let result = match AssertUnwindSafe(running).catch_unwind().await {
-        Ok(()) => JobResult::of(job_run.take_report(), context, path, turn),
+        Ok(()) => JobResult::of(job_run.take_report(), context, path, admission),
         Err(panic) => JobResult::again(
             FailureReason::Panicked,
             job,
@@ -163,13 +163,13 @@ async fn run_function(context: &WorkerContext, turn: &Arc<Turn>, payload: Payloa
     };
     match result {
         // The shutdown may be the cause of an error or a panic.
-        JobResult::Retry { error, .. } if turn.was_shut_down() => {
+        JobResult::Retry { error, .. } if admission.was_shut_down() => {
             telemetry::failed_in_shutdown(&context.manager.0.context, job, &error);
             JobResult::HandedBack
         }
         // Only the compensation has succeeded.
-        JobResult::Done if turn.was_interrupted() => JobResult::HandedBack,
-        JobResult::Retry { cause, error, .. } if turn.has_permanent_error() => JobResult::Dead { cause, error },
+        JobResult::Done if admission.was_interrupted() => JobResult::HandedBack,
+        JobResult::Retry { cause, error, .. } if admission.has_permanent_error() => JobResult::Dead { cause, error },
         result => result,
     }
 }
@@ -211,8 +211,8 @@ impl JobResult {
         }
     }
 
-    fn of(report: Option<RunReport>, context: &WorkerContext, function: &str, turn: &Turn) -> Self {
-        let job = &turn.job;
+    fn of(report: Option<RunReport>, context: &WorkerContext, function: &str, admission: &Admission) -> Self {
+        let job = &admission.job;
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::Done,
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
@@ -227,7 +227,7 @@ impl JobResult {
                 Self::unsupported(unreadable.cause, &unreadable.reason)
             }
             Some(RunReport::Returned(result)) => result,
-            Some(RunReport::Refused(_)) if turn.is_worker_stopping() => Self::HandedBack,
+            Some(RunReport::Refused(_)) if admission.is_worker_stopping() => Self::HandedBack,
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             Some(RunReport::Lost(reason)) => Self::again(
                 FailureReason::Exhausted,

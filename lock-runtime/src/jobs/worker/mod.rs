@@ -1,5 +1,6 @@
 //! The worker: runs jobs, each under its lock, until it is stopped.
 
+mod admission;
 mod execute;
 mod idle;
 mod job_lease;
@@ -7,7 +8,6 @@ mod poll;
 pub(super) mod report;
 mod slots;
 mod telemetry;
-mod turn;
 
 use std::any::Any;
 use std::fmt;

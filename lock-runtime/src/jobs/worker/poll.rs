@@ -15,11 +15,11 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use uuid::Uuid;
 
+use super::admission::Admission;
 use super::execute::{WorkerContext, run_job};
 use super::job_lease::{JobLease, JobLeases};
 use super::slots::{Reserved, Slots};
 use super::telemetry;
-use super::turn::Turn;
 use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, PollDuty, UnsupportedJob};
 use crate::backend::{BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
@@ -62,7 +62,7 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     // `running` is declared after the values that its tasks use, so that the tasks are dropped
     // first.
     let mut running = JoinSet::new();
-    let mut tasks: Vec<(Weak<Turn>, AbortHandle)> = Vec::new();
+    let mut tasks: Vec<(Weak<Admission>, AbortHandle)> = Vec::new();
     let mut stop = pin!(stop);
     let mut poller = Poller::new(&leases, &context, &slots, &settings);
     let own_channel = leases.client.store.channel_of(poller.worker_id);
@@ -84,10 +84,10 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
             biased;
             _ = stop.as_mut() => break,
             () = manager.shutdown_started.cancelled() => break,
-            Some(turns) = poller.next_reply() => {
+            Some(admissions) = poller.next_reply() => {
                 tasks.retain(|(_, task)| !task.is_finished());
-                for turn in turns.into_iter().map(Arc::new) {
-                    tasks.push((Arc::downgrade(&turn), running.spawn(boxed(run_job(Arc::clone(&context), turn)))));
+                for admission in admissions.into_iter().map(Arc::new) {
+                    tasks.push((Arc::downgrade(&admission), running.spawn(boxed(run_job(Arc::clone(&context), admission)))));
                 }
                 context.is_busy.send_replace(!running.is_empty());
             }
@@ -130,9 +130,9 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
 }
 
 /// Ends the jobs that are left after the grace period.
-async fn stop_jobs(running: &mut JoinSet<()>, tasks: Vec<(Weak<Turn>, AbortHandle)>) {
-    let turns = tasks.iter().filter_map(|(turn, _)| turn.upgrade());
-    let jobs = turns.filter(|turn| turn.has_started()).count();
+async fn stop_jobs(running: &mut JoinSet<()>, tasks: Vec<(Weak<Admission>, AbortHandle)>) {
+    let admissions = tasks.iter().filter_map(|(admission, _)| admission.upgrade());
+    let jobs = admissions.filter(|admission| admission.has_started()).count();
     if jobs > 0 {
         tracing::warn!(
             jobs,
@@ -141,8 +141,8 @@ async fn stop_jobs(running: &mut JoinSet<()>, tasks: Vec<(Weak<Turn>, AbortHandl
         );
     }
     let mut must_wait = false;
-    for (turn, task) in tasks {
-        if turn.upgrade().is_some_and(|turn| turn.stop()) {
+    for (admission, task) in tasks {
+        if admission.upgrade().is_some_and(|admission| admission.stop()) {
             must_wait = true;
         } else {
             task.abort();
@@ -325,15 +325,15 @@ impl<'a> Poller<'a> {
     }
 
     /// Waits for the next poll reply. Returns `None` if no poll is in flight. Cancel safe.
-    async fn next_reply(&mut self) -> Option<Vec<Turn>> {
+    async fn next_reply(&mut self) -> Option<Vec<Admission>> {
         Some(match self.in_flight.next().await? {
             ((request, reserved), Ok(polled)) => {
                 self.record_reply(&request, &polled);
-                let turn = |((lease, job), reserved)| {
+                let admission = |((lease, job), reserved)| {
                     let slot = self.slots.assign(reserved, &job);
-                    Turn::new(job, lease, self.context.manager.clone(), Arc::clone(self.slots), slot)
+                    Admission::new(job, lease, self.context.manager.clone(), Arc::clone(self.slots), slot)
                 };
-                polled.leased.into_iter().zip(reserved).map(turn).collect()
+                polled.leased.into_iter().zip(reserved).map(admission).collect()
             }
             (poll, Err(failure)) => {
                 let context = &self.leases.client.context;

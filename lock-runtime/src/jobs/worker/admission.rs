@@ -1,4 +1,5 @@
-//! [`Turn`]: takes a leased job to the start of its body, for which it needs its locks and a slot.
+//! [`Admission`]: takes a leased job to the start of its body, for which it needs its locks and a
+//! slot.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -38,7 +39,7 @@ const MIN_RETURN_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETURN_DELAY: Duration = Duration::from_millis(7_500);
 
 /// One job lease in a worker.
-pub(super) struct Turn {
+pub(super) struct Admission {
     pub(super) job: LeasedJob,
     lease: JobLease,
     manager: LockManager,
@@ -60,7 +61,7 @@ enum Arrival {
     AfterParking,
 }
 
-impl Turn {
+impl Admission {
     pub(super) fn new(
         job: LeasedJob,
         lease: JobLease,
@@ -331,7 +332,7 @@ impl Turn {
     }
 }
 
-impl Runner for Turn {
+impl Runner for Admission {
     fn ticket(&self) -> Ticket {
         Ticket(self.job.id)
     }
