@@ -5,7 +5,7 @@
 //!
 //! A free exclusive lock is acquired with a SET, and deleted by a script call that concurrent
 //! releases share. `lua/acquire.lua` and `lua/lib/release.lua` handle everything else. A waiter
-//! appends a mark to the lock's value, so that the release passes the lock on instead.
+//! appends a flag to the lock's value, so that the release passes the lock on instead.
 //!
 //! **Waiters** from all processes form a wait queue on the server, in arrival order. A release
 //! grants the lock to the first waiter, or reserves it, and sends a message. If a lock expires or

@@ -43,8 +43,8 @@ impl Server for RedisBackend {
         } else {
             None
         };
-        // The batch only deletes a lock without a waiter's mark. But a claim that has waited may
-        // have waiters behind it that have set no mark. A reply of -1 says to repeat it alone.
+        // The batch only deletes a lock without the waiters flag. But a claim that has waited may
+        // have waiters behind it that have set no flag. A reply of -1 says to repeat it alone.
         if claim.value.mode == LockMode::Exclusive
             && release.after == AfterRelease::Nothing
             && !claim.is_contended

@@ -11,11 +11,11 @@ use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
 /// The suffix that a waiter appends to a lock's value, so that the release notices the waiter
-/// (`lua/lib/mark.lua`).
-const MARK: &[u8] = b"\t-waited";
+/// (`lua/lib/waiters_flag.lua`).
+const WAITERS_FLAG: &[u8] = b"\t-waited";
 
-pub(super) fn without_mark(value: &[u8]) -> &[u8] {
-    value.strip_suffix(MARK).unwrap_or(value)
+pub(super) fn without_waiters_flag(value: &[u8]) -> &[u8] {
+    value.strip_suffix(WAITERS_FLAG).unwrap_or(value)
 }
 
 const UNQUEUED: &[u8] = b"unqueued";
@@ -181,16 +181,16 @@ pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
 /// Builds a `StoredLock` from a lock's value and PTTL. Invalid UTF-8, which another Redis client
 /// may have stored, is replaced.
 pub(super) fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
-    StoredLock::new(String::from_utf8_lossy(without_mark(value)), remaining(pttl))
+    StoredLock::new(String::from_utf8_lossy(without_waiters_flag(value)), remaining(pttl))
 }
 
-/// Returns the lock's value from `reply`, without the waiter suffix [`MARK`]. The bytes are not
+/// Returns the lock's value from `reply`, without the [`WAITERS_FLAG`]. The bytes are not
 /// decoded, so that they still match if they are sent back to the server for a comparison.
 pub(super) fn raw_value(reply: &Value) -> BackendResult<Option<&[u8]>> {
     match reply {
         Value::Nil => Ok(None),
         Value::Array(parts) => match parts.first() {
-            Some(Value::BulkString(value)) => Ok(Some(without_mark(value))),
+            Some(Value::BulkString(value)) => Ok(Some(without_waiters_flag(value))),
             _ => Err(unexpected(reply)),
         },
         _ => Err(unexpected(reply)),

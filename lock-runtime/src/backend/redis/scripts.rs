@@ -9,7 +9,7 @@ macro_rules! script {
         LuaScript::new(concat!($(include_str!(concat!("lua/", $file))),+))
     };
     ($($first:literal,)+ with_wait_queues, $($last:literal),+) => {
-        script!($($first,)+ "lib/mark.lua", "lib/holders.lua", "lib/wait_queues.lua", $($last),+)
+        script!($($first,)+ "lib/waiters_flag.lua", "lib/holders.lua", "lib/wait_queues.lua", $($last),+)
     };
 }
 
@@ -37,10 +37,10 @@ pub(super) static RELEASE_BATCH: LuaScript = script!(
 );
 // For users without permission for the wait queue, and for use during slot migration.
 pub(super) static ACQUIRE_WITHOUT_QUEUE: LuaScript =
-    script!("lib/fences.lua", "lib/mark.lua", "acquire_without_queue.lua");
-pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/mark.lua", "release_without_queue.lua");
+    script!("lib/fences.lua", "lib/waiters_flag.lua", "acquire_without_queue.lua");
+pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/waiters_flag.lua", "release_without_queue.lua");
 pub(super) static NEXT_FENCE: LuaScript = script!("lib/fences.lua", "next_fence.lua");
-pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
+pub(super) static RENEW: LuaScript = script!("lib/waiters_flag.lua", "renew.lua");
 pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
 // For multi-key claims, locks with several holders, and the server check.
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_fence_stream.lua");

@@ -73,7 +73,7 @@ if refusal[5] or only_looks then
       else
         refusal[1] = 'unqueued'
       end
-      mark(lock.name, lock.value)
+      set_waiters_flag(lock.name, lock.value)
     else
       has_left = leave(lock, claim)
     end

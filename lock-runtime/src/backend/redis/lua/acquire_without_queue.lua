@@ -32,7 +32,7 @@ if refused then
 end
 if not set then
   -- The claim already holds the lock. Write the value again, because WAIT (`min_replicas`) confirms
-  -- only this connection's writes. Keep a waiter's mark if the value is unchanged.
+  -- only this connection's writes. Keep the waiters flag if the value is unchanged.
   redis.call('SET', lock, is_held_by(held, value) and held or value, 'PX', ttl_ms)
 end
 return {'granted', fence, fence and 0}

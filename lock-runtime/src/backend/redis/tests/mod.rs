@@ -104,8 +104,9 @@ impl Process {
     }
 
     fn holds(&self, server: &Server) -> bool {
-        holder(server)
-            .is_some_and(|value| super::reply::without_mark(value.as_bytes()) == self.claim.value.text().as_bytes())
+        holder(server).is_some_and(|value| {
+            super::reply::without_waiters_flag(value.as_bytes()) == self.claim.value.text().as_bytes()
+        })
     }
 }
 

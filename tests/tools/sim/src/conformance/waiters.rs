@@ -90,7 +90,7 @@ pub(super) fn cases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a waiter marks the value once, which stops no request of its holder",
+            "a waiter flags the value once, which stops no request of its holder",
             [
                 words(&["SET", "lock:a", OURS, "PX", "5000"]),
                 acquire("a"),
@@ -105,7 +105,7 @@ pub(super) fn cases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a batch deletes the locks without a mark, passes on the others, and reports each loss",
+            "a batch deletes the locks without a waiters flag, passes on the others, and reports each loss",
             [
                 words(&["SET", "lock:a", OURS, "PX", "5000"]),
                 acquire("a"),

@@ -8,7 +8,7 @@
 local keys_per_lock, deleted, kept = (#KEYS - 1) / #ARGV, {}, {}
 for i, value in ipairs(ARGV) do
   local lock = KEYS[keys_per_lock * (i - 1) + 1]
-  -- A waiter's mark makes the values differ.
+  -- The waiters flag makes the values differ.
   if redis.pcall('GET', lock) == value then
     deleted[#deleted + 1] = lock
   else
