@@ -12,30 +12,8 @@
 //! - [`guide::jobs`]: webhooks in order
 //! - [`guide::leaders`]: a nightly job
 //!
-//! [`guide`] lists all pages, and [`distributed_lock`] the attribute's options.
-//!
-//! # Features
-//!
-//! | feature | default | what it adds |
-//! | --- | --- | --- |
-//! | `macros` | yes | the attribute |
-//! | `redis` | yes | Redis and Valkey, with Sentinel and Cluster: [`guide::redis`] |
-//! | `redlock` | yes | Redlock; includes `redis` |
-//! | `once` | yes | the option `once`; includes `serde` |
-//! | `queue` | yes | `on_conflict = "queue"` and the module [`jobs`]; includes `once` |
-//! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
-//! | `postgres` | no | PostgreSQL: [`guide::postgres`]; includes `once` and `tls` |
-//! | `sqlx` | no | `TiedTransaction` and `sqlx_pool`, for sqlx 0.9; includes `postgres` |
-//! | `sqlx-0_8` | no | the same for sqlx 0.8, in `postgres::sqlx_0_8` |
-//! | `axum`, `actix-web`, `tonic` | no | [`LockError`] as a response of axum 0.8, actix-web 4 or tonic 0.14 |
-//! | `tower` | no | `ShieldLayer`; `axum` and `tonic` include it |
-//! | `cron` | no | `LockRequest::cron` |
-//! | `metrics-0_25`, `metrics-0_24` | no | metrics, through that version of the crate `metrics`: [`guide::production`] |
-//! | `tls-ring`, `tls-aws-lc-rs` | no | TLS, with that crypto provider |
-//! | `tls` | no | TLS, with your application's crypto provider |
-//! | `conformance` | no | a test suite for your own store: [`guide::stores`] |
-//!
-//! The feature `sqlx` needs Rust 1.94, and all others Rust 1.88.
+//! [`guide`] lists all pages, and [`distributed_lock`] the attribute's options. PostgreSQL, TLS,
+//! web frameworks and metrics each need a Cargo feature: see [`guide::features`].
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
     test,

@@ -4,7 +4,9 @@
 use lock_tests::RedisServer;
 use redis::Commands;
 
-use crate::{assert_none, files, read, root};
+use crate::{File, assert_none, files, read, root};
+
+const GUIDE_INDEX: &str = "lock-runtime/src/guide/README.md";
 
 #[test]
 fn attribute_page_lists_every_option_in_order() {
@@ -49,7 +51,7 @@ fn markdown_links_point_to_existing_files() {
 #[test]
 fn guide_pages_work_as_markdown() {
     let mut findings = Vec::new();
-    for page in files("lock-runtime/src/guide", ".md") {
+    for page in guide_pages() {
         let (head, body) = page.text.split_once("\n<!-- rustdoc starts here").expect(&page.path);
         let definitions: Vec<_> = head
             .lines()
@@ -85,13 +87,64 @@ fn guide_pages_work_as_markdown() {
     assert_none("this would be broken outside rustdoc", findings);
 }
 
+/// Returns the pages that rustdoc shows too, which are all but the index.
+fn guide_pages() -> Vec<File> {
+    let mut pages = files("lock-runtime/src/guide", ".md");
+    pages.retain(|page| page.path != GUIDE_INDEX);
+    pages
+}
+
 #[test]
-fn readme_links_to_every_guide_page() {
+fn guide_index_links_to_every_page() {
+    let index = read(GUIDE_INDEX);
+    let is_linked = |page: &File| index.contains(&page.path.replace("lock-runtime/src/guide/", "("));
+    let missing = guide_pages().into_iter().filter(|page| !is_linked(page));
+    assert_none("the index does not link to this page", missing.map(|page| page.path));
+}
+
+/// Returns the first code block of the README's section with this title.
+fn readme_block(title: &str) -> String {
     let readme = read("README.md");
-    let missing = files("lock-runtime/src/guide", ".md")
-        .into_iter()
-        .filter(|page| !readme.contains(&format!("({})", page.path)));
-    assert_none("README.md does not link to this page", missing.map(|page| page.path));
+    let (_, section) = readme.split_once(&format!("\n## {title}\n")).expect(title);
+    let (_language, block) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
+    block.to_owned()
+}
+
+/// The README wraps the messages, and leaves out the name of the file.
+#[test]
+fn readme_shows_real_compile_errors() {
+    let recorded = read("tests/ui/err/together/readme.stderr");
+    let lines = recorded.lines().filter(|line| !line.contains("-->"));
+    assert_eq!(
+        Vec::from_iter(readme_block("Mistakes do not compile").split_whitespace()),
+        Vec::from_iter(lines.flat_map(str::split_whitespace))
+    );
+}
+
+#[test]
+fn readme_shows_steps_of_real_expansion() {
+    let steps = |code: &str, prefixes: &[&str]| {
+        let mut code = code.to_owned();
+        for prefix in prefixes {
+            code = code.replace(prefix, "\0");
+        }
+        let names = code.split('\0').skip(1).map(|call| call.split('(').next().unwrap());
+        Vec::from_iter(names.map(str::to_owned))
+    };
+    let real = steps(&read("lock-macros/src/tests/snapshots/plain.txt"), &["::Call::"]);
+    assert!(real.contains(&"run".to_owned()), "{real:?}");
+    assert_eq!(
+        steps(&readme_block("What the attribute writes"), &["Call::", "call."]),
+        real
+    );
+}
+
+#[test]
+fn tables_of_policies_agree() {
+    let table = |path| table_rows(&read(path), "| `on_conflict` | what").join("\n");
+    let expected = table("lock-runtime/src/guide/getting_started.md");
+    assert_eq!(table("lock-runtime/src/guide/attribute.md"), expected);
+    assert_eq!(table("lock-runtime/README.md"), expected);
 }
 
 /// Doctests cannot use a database client, actix-web or tonic, so other packages test those blocks.

@@ -20,6 +20,12 @@ use crate::*;
 #[doc = include_str!("getting_started.md")]
 pub mod getting_started {}
 
+/// Cargo features: backends, TLS, web frameworks and metrics.
+///
+/// <!--
+#[doc = include_str!("features.md")]
+pub mod features {}
+
 // The doctests of this page need sqlx, so `tests/integrations` runs them.
 #[cfg(not(doctest))]
 #[doc(alias = "once", alias = "idempotency", alias = "transaction", alias = "outbox")]
