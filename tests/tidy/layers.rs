@@ -7,7 +7,8 @@ use crate::{File, assert_none, files, read};
 /// Returns the layers in ARCHITECTURE.md, from the top. Each is a list of files and folders.
 fn layers() -> Vec<Vec<String>> {
     let document = read("ARCHITECTURE.md");
-    let picture = document.split("```").nth(1).unwrap().lines().skip(1);
+    let (_, section) = document.split_once("\n## Layers\n").unwrap();
+    let picture = section.split("```").nth(1).unwrap().lines().skip(1);
     // A description follows after three spaces.
     let names = |row: &str| segments(row.split("   ").next().unwrap(), "  ");
     picture.map(names).collect()

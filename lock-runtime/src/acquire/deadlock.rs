@@ -1,11 +1,22 @@
 //! Detects a deadlock of two nested calls, each of which waits for a lock that the other's caller
-//! holds. `ARCHITECTURE.md` explains why it reports only a cycle that has existed.
+//! holds.
 //!
 //! A held lock has a record with one line for each wait in its body:
 //!
 //! ```text
 //! <id of the wait>;<hashes of the locks that it wants>;<ids of the waits that it has answered>
 //! ```
+//!
+//! # Why a reported deadlock has existed
+//!
+//! A nested call that has waited for 0.5 s publishes a random id in a record of each exclusive lock
+//! that its caller holds, and reads the records of the locks that it wants. If it finds a wait in
+//! the opposite direction, it *answers*: in its own poll, while it still holds and waits, it adds
+//! that id to its record. A call fails only if it finds its id answered, and still holds and waits.
+//! The answer was given between two moments at which this call held and waited, so both did at
+//! once. A stale record cannot contain a new id. Of the two calls, only the one with the greater id
+//! fails. The upper attributes of a call count as its caller's locks. The argument assumes that no
+//! lock was removed by force, or lost by the server.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::pending;

@@ -2,6 +2,14 @@
 //!
 //! If possible, the lease is *handed off* without a request: the next waiter inherits the claim and
 //! the deadline, and gets the next fencing token. Otherwise the release wakes the waiters.
+//!
+//! # Why a hand-off is safe beside tied transactions
+//!
+//! The server sees one holder's row for all leases of a grant, so the client keeps them apart. A
+//! lease counts its ties, and only a confirmed commit of a `TiedTransaction` takes one away. With a
+//! count above zero it is released on the server, where the tied row blocks the next grant. If a
+//! lease may have been handed off, a later tie names a token that no row has. One mutex orders the
+//! two, so every tie meets one of these guards.
 
 use std::time::Duration;
 

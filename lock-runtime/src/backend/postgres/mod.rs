@@ -1,4 +1,17 @@
 //! Locks in PostgreSQL (`postgres://`). Each operation is a request to a function in `sql/`.
+//!
+//! A search for a lock's rows starts at its *horizon*, a low-water mark. That skips the dead rows
+//! which an old snapshot keeps.
+//!
+//! # Why no row is below its horizon
+//!
+//! Such a holder would be invisible, and its lock would be granted twice. A grant moves the horizon
+//! after a slow search, and so does one in 50 of the releases that find waiters. Both hold the
+//! key's advisory lock, as does each request that inserts a holder or a waiter. They read after
+//! they have it, so they see every row. They move the horizon no further than the lowest number of
+//! an existing row, whether that has expired or is tied. A row's number never changes, and a new
+//! row gets at least the horizon, which is read after any move, even if the clock was set back.
+//! Deleting a horizon only makes searches start at zero.
 
 mod cancel;
 mod connection;

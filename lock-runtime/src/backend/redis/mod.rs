@@ -12,6 +12,9 @@
 //! is deleted, the next request from any waiter does that. A waiter that misses its message
 //! learns of the grant from its next request. A waiter that stops sending requests loses its
 //! position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes the stored data.
+//!
+//! The wait queue is a sorted set, which `SET` ignores. So a lock with waiters and no holder keeps
+//! a placeholder value.
 
 mod acquire;
 mod admin;

@@ -1,4 +1,25 @@
 //! The worker: runs jobs, each under its lock, until it is stopped.
+//!
+//! # Why jobs keep their order
+//!
+//! The server leases only the first job of a group, which stays first until it ends or dies. A body
+//! starts only if its job lease was valid while it held its lock. `start` confirms that, unless the
+//! job lease is too new to have expired and nothing else can have ended it: the job was not parked,
+//! so not cancelled, and the server refuses an earlier worker's late "done". So no successor has
+//! run by then, and a successor needs the same lock.
+//!
+//! # Why no job starves
+//!
+//! Groups are leased in the order in which their first jobs became ready. A parked job has a
+//! position like any call, dated from when it became first in its group. After its grant it gets a
+//! slot before any poll does. If none comes soon, it returns lock and job; its next turns keep
+//! their slot while they wait, for 1, 2, 4… s, until that outlasts the holder. Above 1,000 parked
+//! jobs, the one that was leased first is returned for a while, so each gets to wait.
+//!
+//! # Why jobs starve no call
+//!
+//! A group's next job becomes first only when the previous one has ended, so its position is behind
+//! all calls that waited by then. Its first try passes no waiter.
 
 mod admission;
 mod execute;

@@ -1,7 +1,9 @@
 -- The polls of workers, and who is woken for a job.
 --
 -- Two workers are *watchers*: they poll at their interval, and learn when the next job is due. The
--- others poll rarely, and are woken when they are needed. There are two so that one may die.
+-- others poll every 4.8 s, or at their interval if that is longer, so no job depends on the
+-- watchers. There are two so that one may die. A worker becomes one when its poll finds fewer. A
+-- watcher that stops, or is still full at its next poll, wakes a successor.
 --
 -- Both facts about a worker are expiring values under its id, which hold its interval in ms:
 -- 'idle <namespace>' while it has a free slot, and 'watcher <namespace>'. Waking a worker ends the
