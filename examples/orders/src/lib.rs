@@ -65,7 +65,7 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     });
     tokio::select! {
         served = server => served?,
-        // Before the shutdown, a task ends only if it cannot start.
+        // A task could not start, or the leader's work has ended.
         Some(ended) = tasks.join_next() => ended??,
     }
     locks.shutdown(GRACE).await;

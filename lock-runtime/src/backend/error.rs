@@ -111,8 +111,7 @@ impl BackendErrorKind {
         matches!(self, Self::Permanent | Self::WrongType | Self::Unsupported(_))
     }
 
-    /// Returns true if the backend is away. Other failures come from a backend that replies, or
-    /// from this process.
+    /// Returns true if the backend is unreachable, or refuses requests for now.
     pub(crate) const fn is_outage(self) -> bool {
         matches!(self, Self::Transient | Self::Unconfirmed)
     }

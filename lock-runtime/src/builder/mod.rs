@@ -534,8 +534,8 @@ impl LockManagerBuilder {
     }
 
     /// Limits how long a call waits during an outage, even if its `wait` is longer. The call then
-    /// returns [`LockError::Unavailable`]. Zero means a single attempt. Default: only `wait`
-    /// applies.
+    /// returns [`LockError::Unavailable`], or goes on without its lock if it has
+    /// `on_unavailable = "run"`. Zero means a single attempt. Default: only `wait` applies.
     ///
     /// Detecting a hung server takes up to 2 s longer. The time to connect counts too, so allow a
     /// second or more for a distant server. The limit does not apply to leaders, periodic jobs,

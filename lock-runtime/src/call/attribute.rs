@@ -157,7 +157,7 @@ impl Attribute {
             let reason = format!(
                 "a placeholder's value is empty, so `once` could return the result of an unrelated call; give each \
                  call its own ID, or, if that part is optional, import `lock_runtime::key` and write \
-                 `key = key!({template:?})`"
+                 `key = key!({template:?})`, which checks no value"
             );
             let key = key.0.shortened();
             self.invalid = Some(Box::new(LockError::InvalidKey { key, reason }));

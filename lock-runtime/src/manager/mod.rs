@@ -275,7 +275,8 @@ impl LockManager {
 
     /// Stops this manager's workers, schedules and leaders, and releases all its locks. Call it as
     /// the last step when a service stops, because a closed manager refuses new calls. A body that
-    /// never finishes delays the shutdown by the whole `grace` period.
+    /// never finishes delays the shutdown by the whole `grace` period, and so does a
+    /// [`Leadership`](crate::Leadership) that does not resign.
     ///
     /// The shutdown has three steps:
     ///

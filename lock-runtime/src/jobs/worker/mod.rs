@@ -170,11 +170,11 @@ impl Worker {
 
     /// Sets how long running bodies may continue after the worker was stopped. The default is 30 s.
     /// In a [shutdown](LockManager::shutdown), the shorter of the two grace periods applies.
-    /// After the manager's, a body with `on_lost = "continue"` has half a second to return.
     ///
-    /// After that time, the worker drops the remaining bodies, and other workers run their jobs
-    /// again. The interrupted run does not count as an attempt. A job's `compensate` runs first,
-    /// for at most 5 s, and its result is ignored.
+    /// After the grace period, the worker drops the remaining bodies, and other workers run their
+    /// jobs again. The interrupted run does not count as an attempt. A job's `compensate` runs
+    /// first, for at most 5 s, and its result is ignored. If it is the manager's grace period that
+    /// has ended, a body with `on_lost = "continue"` first gets half a second more.
     ///
     /// A body that blocks its thread cannot be dropped. If it returns `Ok` after the grace period,
     /// its job is done, except in two cases:
