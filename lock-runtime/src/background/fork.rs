@@ -9,7 +9,7 @@ impl Process {
     }
 
     /// Returns true if the caller runs in a fork of that process. Needs no system call.
-    pub(crate) fn is_parent(&self) -> bool {
+    pub(crate) fn is_inherited(&self) -> bool {
         // A guard reports each fork only once.
         self.0.clone().detected_fork()
     }

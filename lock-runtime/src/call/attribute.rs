@@ -298,7 +298,7 @@ impl Attribute {
                 Break(cached) => Err(Box::new(NoBody::Cached(cached))),
             };
         }
-        let acquisition = manager.acquire_or_join(&mut keys, &self.options, None).await;
+        let acquisition = manager.acquisition(&mut keys, &self.options, None).await;
         match acquisition.map_err(refused)? {
             Acquisition::Unlocked(_) => Ok(None),
             acquisition => Ok(Some(acquisition.into_lease(keys.first())?)),

@@ -143,7 +143,7 @@ impl ManagerContext {
     /// Returns true if a forked child has inherited the manager. Its locks belong to the parent,
     /// and nothing would answer a request or fire a timer.
     pub(crate) fn is_inherited(&self) -> bool {
-        self.process.get().is_some_and(Process::is_parent)
+        self.process.get().is_some_and(Process::is_inherited)
     }
 
     pub(crate) fn record_refused_call(&self) {

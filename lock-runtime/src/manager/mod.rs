@@ -339,12 +339,12 @@ impl LockManager {
         options: &CallOptions,
         precondition: Option<Precondition>,
     ) -> Result<LeaseHandle, LockError> {
-        let acquisition = self.acquire_or_join(&mut keys, options, precondition).await?;
+        let acquisition = self.acquisition(&mut keys, options, precondition).await?;
         acquisition.into_lease(keys.first())
     }
 
     /// Like [`acquire_if`](Self::acquire_if), for a call that may get something other than a lease.
-    pub(crate) async fn acquire_or_join(
+    pub(crate) async fn acquisition(
         &self,
         keys: &mut Keys,
         options: &CallOptions,

@@ -32,7 +32,7 @@ pub(super) struct StoreThread {
 impl StoreThread {
     pub(super) fn new() -> io::Result<Self> {
         // A forked child inherits the list, but not the threads.
-        let idle = IDLE.lock().pop_if(|(_, _, process)| !process.is_parent());
+        let idle = IDLE.lock().pop_if(|(_, _, process)| !process.is_inherited());
         let (handle, thread) = match idle {
             Some((handle, thread, _)) => (handle, thread),
             None => BackgroundThread::start("lock-store")?,

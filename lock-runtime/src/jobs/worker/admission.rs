@@ -281,8 +281,8 @@ impl Admission {
         self.lock.get().is_some()
     }
 
-    /// Stops the body. Returns true if the job's task ends by itself, and must go on until then.
-    /// Dropping it would skip a compensation, or forget a failure or a tied commit.
+    /// Stops the body. Returns true if the caller must wait for the job's task instead of aborting
+    /// it, because an abort would skip a compensation, or lose a failure or a tied commit.
     pub(super) fn stop(&self) -> bool {
         let Some((lock, on_lost)) = self.lock.get() else {
             return false;

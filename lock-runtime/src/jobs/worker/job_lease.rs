@@ -278,6 +278,7 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
+    /// Makes a shutdown's grace period wait until this job's result is stored.
     pub(super) fn count_as_started(&self) {
         let started_jobs = &self.leases.client.context.started_jobs;
         self.held.started.get_or_init(|| started_jobs.token());

@@ -136,7 +136,7 @@ impl Multiplexer {
             // `sender` is dropped, so the caller gets the connection's error.
             Err(_) => false,
         };
-        let saves_switch = is_quiet && thread::current().id() != shared.driver_thread && !shared.process.is_parent();
+        let saves_switch = is_quiet && thread::current().id() != shared.driver_thread && !shared.process.is_inherited();
         // A write that is blocked replaces the driver's waker, so the driver must poll again.
         let mut without_waker = Context::from_waker(Waker::noop());
         if !saves_switch || !matches!(shared.poll_write(&mut without_waker), Poll::Ready(Ok(()))) {
