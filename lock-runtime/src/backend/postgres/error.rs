@@ -28,7 +28,8 @@ pub(super) fn classify(error: Error) -> BackendError {
             let is_error = refusal.parsed_severity() == Some(Severity::Error);
             let (kind, advice) = match refusal.code().code() {
                 "42501" if refusal.message().contains("row-level security") => (Permanent, ROW_SECURITY_ADVICE),
-                "42501" if names_catalog(refusal.message()) => (Permanent, CATALOG_ADVICE),
+                // A refused login is fatal, and names a database, whose name may begin with `pg_`.
+                "42501" if is_error && names_catalog(refusal.message()) => (Permanent, CATALOG_ADVICE),
                 "42501" => (Permanent, GRANT_ADVICE),
                 "25006" => (
                     Transient,
@@ -69,7 +70,8 @@ pub(super) fn classify(error: Error) -> BackendError {
     failure
 }
 
-/// Looks at each word, because the message may be localized.
+/// Returns true if the message names an object of the catalog. It looks at each word, because the
+/// message may be localized.
 fn names_catalog(message: &str) -> bool {
     let mut words = message.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     words.any(|word| word.starts_with("pg_"))
