@@ -23,6 +23,7 @@ const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
 /// delay, not the backend's.
 pub(super) struct TimeLimits {
     wait: WaitLimits,
+    on_unavailable: OnUnavailable,
     pub(super) started: BootInstant,
     /// When the call stops waiting for a holder.
     pub(super) deadline: BootInstant,
@@ -49,6 +50,7 @@ impl TimeLimits {
         }
         Self {
             wait,
+            on_unavailable: options.on_unavailable,
             started,
             deadline: started.plus(wait.holder.unwrap_or_default()),
             failing_since: None,
@@ -104,7 +106,12 @@ impl TimeLimits {
     /// that a very slow server can still reply.
     pub(super) fn reply_timeout(&self, now: BootInstant, grace: Duration) -> Duration {
         let max_outage = self.wait.outage.saturating_add(grace - REPLY_GRACE);
-        let until_deadline = self.backend_deadline(now, max_outage).since(now) + REPLY_GRACE;
+        let deadline = match self.on_unavailable {
+            OnUnavailable::Fail => self.backend_deadline(now, max_outage),
+            // The end of the call's `wait` must not make a slow server look like a dead one.
+            OnUnavailable::Run => self.outage_start(now).plus(max_outage),
+        };
+        let until_deadline = deadline.since(now) + REPLY_GRACE;
         until_deadline.min(REPLY_TIMEOUT + now.since(self.outage_start(now)))
     }
 

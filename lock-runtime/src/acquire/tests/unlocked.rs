@@ -63,6 +63,13 @@ async fn call_has_its_lock_after_brief_outage() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_reply_is_no_outage_although_wait_is_short() {
+    let slow = always(ms(2_000), || Ok(BUSY));
+    let options = CallOptions::retry().wait(ms(100));
+    assert_eq!(optional(&slow, options).await, (Outcome::Conflict, ms(2_000)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_outage_lets_call_run_unlocked() {
     let kinds = [
         (BackendErrorKind::Transient, Outcome::Unlocked),
