@@ -1,13 +1,14 @@
 //! `shutdown` alone stops a worker. When it returns, each job has its outcome or is back in the
 //! queue, because the process may then exit.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::jobs::{JobState, Ticket};
 use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::common::LONG;
-use lock_tests::{Backend, Fixture, TIMEOUT, Topology, eventually_blocking, on_each_server, spawn, within};
+use lock_tests::{Backend, Fixture, TIMEOUT, Topology, eventually_blocking, on_each_server, poll_until, spawn, within};
 use tokio::time::sleep;
 
 use crate::functions::ship;
@@ -129,6 +130,20 @@ async fn jobs_that_cannot_be_stopped_are_handed_back() {
         within(TIMEOUT, "the shutdown", locks.shutdown(ms(100))).await;
         assert_handed_back(&fixture, &tickets).await;
         shop.perform(9, "the end", &Action::Succeed).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn job_is_dropped_before_it_is_handed_back_although_its_worker_is_not_polled() {
+    on_all_backends(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let ticket = locks.queue().enqueue(continues(&shop, 1)).await.unwrap();
+        let mut worker = pin!(shop.worker(locks).run());
+        poll_until(&mut worker, shop.until_running(1)).await;
+        within(TIMEOUT, "the shutdown", locks.shutdown(ms(100))).await;
+        assert_handed_back(&fixture, &[ticket]).await;
+        assert_eq!(shop.running(), 0);
     })
     .await;
 }

@@ -113,7 +113,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, admission: Arc<Admissio
             Err(failure) => telemetry::not_settled(manager, job, &failure.reason),
         }
     };
-    work.instrument(span.clone()).await;
+    // The job returns to the queue then, and its next run must not overlap this one.
+    manager.closed.run_until_cancelled(work.instrument(span.clone())).await;
 }
 
 async fn run_function(context: &WorkerContext, admission: &Arc<Admission>, payload: Payload) -> JobResult {

@@ -174,7 +174,8 @@ impl Worker {
     /// After the grace period, the worker drops the remaining bodies, and other workers run their
     /// jobs again. The interrupted run does not count as an attempt. A job's `compensate` runs
     /// first, for at most 5 s, and its result is ignored. If it is the manager's grace period that
-    /// has ended, a body with `on_lost = "continue"` first gets half a second more.
+    /// has ended, `compensate` has 4 s, and a body with `on_lost = "continue"` first gets half a
+    /// second more.
     ///
     /// A body that blocks its thread cannot be dropped. If it returns `Ok` after the grace period,
     /// its job is done, except in two cases:
