@@ -411,6 +411,14 @@ async fn renamed_field_is_found_if_nested_or_not_serialized() {
 }
 
 #[tokio::test]
+async fn redaction_hides_keys_of_former_map() {
+    let builder = LockManager::builder().url("memory://").redact_keys(true);
+    let old = json!({"number": 7, "secret": 1});
+    let (_, warnings) = after_deploy::<Receipt>(&builder.connect().await.unwrap(), old).await;
+    assert!(!warnings[0].fields.say("secret"), "{warnings:?}");
+}
+
+#[tokio::test]
 async fn other_changes_of_a_result_cause_no_warning() {
     for old in [
         json!({"number": 7}),

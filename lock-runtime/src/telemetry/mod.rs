@@ -335,8 +335,10 @@ pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32)
 
 #[cfg(feature = "once")]
 pub(crate) fn renamed_field(key: &Key, redact: bool, function: &str, renamed: &Renamed, suppressed: u64) {
+    // JSON does not tell a struct from a map, so these may be the keys of a former map.
+    let unknown = unless_redacted(&renamed.unknown, redact);
     warn!(
-        key = %shown(key, redact), function, unknown = renamed.unknown, missing = renamed.missing, suppressed,
+        key = %shown(key, redact), function, unknown, missing = renamed.missing, suppressed,
         "the cached result has an unknown field, and is returned with the default for a missing one; if the field \
          was renamed, add `#[serde(alias = \"old_name\")]` to it"
     );
