@@ -2,36 +2,50 @@
 
 use super::client::script::LuaScript;
 
-/// Builds a script by concatenating files from `lua/`: first the libraries, then the main file. A
-/// shortcut comes before the libraries that it does not need.
+/// Builds a script from files in `lua/`: first the libraries, then the main file.
+///
+/// A *shortcut* answers a common request with less work, and must have the same effect as the main
+/// file. The simulation's test `shortcuts` compares them. A shortcut comes before the libraries
+/// that it does not need, because Lua creates their functions in each run.
 macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(concat!($(include_str!(concat!("lua/", $file))),+))
-    };
-    ($($first:literal,)+ with_wait_queues, $($last:literal),+) => {
-        script!($($first,)+ "lib/waiters_flag.lua", "lib/holders.lua", "lib/wait_queues.lua", $($last),+)
     };
 }
 
 pub(super) static ACQUIRE: LuaScript = script!(
     "lib/fences.lua",
     "shortcuts/acquire_once.lua",
-    with_wait_queues,
+    "lib/holders.lua",
+    "shortcuts/acquire_holder.lua",
+    "lib/waiters_flag.lua",
+    "lib/wait_queues.lua",
     "acquire.lua"
 );
-pub(super) static ACQUIRE_FOR_JOB: LuaScript =
-    script!("lib/fences.lua", with_wait_queues, "lib/when_full.lua", "acquire.lua");
+pub(super) static ACQUIRE_FOR_JOB: LuaScript = script!(
+    "lib/fences.lua",
+    "lib/holders.lua",
+    "lib/waiters_flag.lua",
+    "lib/wait_queues.lua",
+    "lib/when_full.lua",
+    "acquire.lua"
+);
 pub(super) static RELEASE: LuaScript = script!(
     "shortcuts/release_once.lua",
+    "lib/holders.lua",
+    "shortcuts/release_holder.lua",
     "lib/fences.lua",
-    with_wait_queues,
+    "lib/waiters_flag.lua",
+    "lib/wait_queues.lua",
     "lib/release.lua",
     "release.lua"
 );
 pub(super) static RELEASE_BATCH: LuaScript = script!(
     "shortcuts/release_batch.lua",
     "lib/fences.lua",
-    with_wait_queues,
+    "lib/holders.lua",
+    "lib/waiters_flag.lua",
+    "lib/wait_queues.lua",
     "lib/release.lua",
     "release_batch.lua"
 );

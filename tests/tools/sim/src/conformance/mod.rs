@@ -224,18 +224,26 @@ impl Step {
 }
 
 /// Returns the source of a library script. `name` is the lowercase name of its `static`.
-#[allow(clippy::expect_used, reason = "a case cannot run without its script")]
 pub fn library_script(name: &str) -> String {
+    files_of_script(name).iter().map(|file| read_lua(file)).collect()
+}
+
+/// Returns the files that make up a library script, relative to `lua/`.
+#[allow(clippy::expect_used, reason = "a case cannot run without its script")]
+pub fn files_of_script(name: &str) -> Vec<String> {
+    // The statics are private, so read their declarations.
+    let module = read_lua("../scripts.rs");
+    let start = format!("static {}:", name.to_uppercase());
+    let (_, rest) = module.split_once(&start).expect(&start);
+    let (declaration, _) = rest.split_once(';').expect(&start);
+    declaration.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
+/// Reads a file in the library's folder `lua/`.
+#[allow(clippy::expect_used, reason = "a case cannot run without its script")]
+pub fn read_lua(file: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../lock-runtime/src/backend/redis/lua");
-    let read = |file: &str| std::fs::read_to_string(folder.join(file)).expect(file);
-    // The statics are private. Their declarations say which files make up each script.
-    let (module, start) = (read("../scripts.rs"), format!("static {}:", name.to_uppercase()));
-    let between = |start: &str, end| module.split_once(start).and_then(|(_, rest)| rest.split(end).next());
-    let libraries = between("script!($($first,)+", "$last").expect("the rule of the macro");
-    let declaration = between(&start, ";")
-        .expect(&start)
-        .replace("with_wait_queues", libraries);
-    declaration.split('"').skip(1).step_by(2).map(read).collect()
+    std::fs::read_to_string(folder.join(file)).expect(file)
 }
 
 /// A call of a script of the library.

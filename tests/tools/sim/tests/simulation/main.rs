@@ -14,4 +14,5 @@ mod remote;
 mod script_bugs;
 mod seeds;
 mod server;
+mod shortcuts;
 mod stalls;

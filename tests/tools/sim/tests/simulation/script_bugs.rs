@@ -91,6 +91,12 @@ fn simulation_catches_shared_release_without_token_check() {
         "redis.call('ZREM', lock.holders, redis.call('ZRANGE', lock.holders, 0, 0)[1])",
         ENDED,
     );
+    assert_found(
+        sharing,
+        "redis.call('ZREM', holders, value)",
+        "redis.call('ZREM', holders, redis.call('ZRANGE', holders, 0, 0)[1] or '')",
+        ENDED,
+    );
 }
 
 #[test]
@@ -131,6 +137,12 @@ fn simulation_catches_acquire_that_ignores_permits() {
         sharing,
         "return count < capacity(claim.mode)",
         "return true",
+        "too many holders",
+    );
+    assert_found(
+        sharing,
+        "local permits = tonumber(mode)",
+        "local permits = nil",
         "too many holders",
     );
 }

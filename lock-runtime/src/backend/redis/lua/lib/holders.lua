@@ -26,6 +26,10 @@ local function end_with_last(lock, holders, now)
   return last
 end
 
+local function has_expired_holder(holders, now)
+  return redis.call('ZRANGEBYSCORE', holders, '-inf', now)[1] ~= nil
+end
+
 -- Returns the value of the oldest live holder. `held` is the lock's value. With `limit`, it reads
 -- only that many holders, and the expired ones must have been removed.
 local function oldest_holder(held, holders, now, limit)

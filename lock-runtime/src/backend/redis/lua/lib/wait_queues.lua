@@ -51,7 +51,7 @@ local function read_lock(name, queue, holders, stream, poller)
   lock.mode = lock.value and mode_of(held)
   if lock.mode then
     -- Write only if necessary: after a script's first write, Redis ignores its memory limit.
-    if redis.call('ZRANGEBYSCORE', holders, '-inf', (now()))[1] then
+    if has_expired_holder(holders, (now())) then
       redis.call('ZREMRANGEBYSCORE', holders, '-inf', (now()))
     end
     lock.count = redis.call('ZCARD', holders)

@@ -2,9 +2,6 @@
 --
 -- KEYS: for each lock, the lock, its wait queue, its holder set, and perhaps the time of its next
 -- gap. Then the fencing token stream. ARGV: the value of each lock.
---
--- A shortcut comes before the libraries, because Lua creates their functions in each run. That
--- costs more than the whole shortcut.
 local keys_per_lock, deleted, kept = (#KEYS - 1) / #ARGV, {}, {}
 for i, value in ipairs(ARGV) do
   local lock = KEYS[keys_per_lock * (i - 1) + 1]

@@ -1,0 +1,28 @@
+-- Removes a reader or a semaphore's holder, if the lock has no waiter and no expired holder.
+-- `lib/release.lua` describes the keys and arguments.
+--
+-- Returns false if it has changed nothing and `release` must decide.
+local function release_holder(lock, queue, holders, value)
+  if not mode_of(value) or redis.pcall('EXISTS', queue) ~= 0 then
+    return false
+  end
+  -- The holder set may be left over from a deleted lock.
+  local held = redis.pcall('GET', lock)
+  if type(held) ~= 'string' or not mode_of(held) then
+    return false
+  end
+  local now = server_ms()
+  if has_expired_holder(holders, now) or redis.call('ZREM', holders, value) == 0 then
+    return false
+  end
+  if not end_with_last(lock, holders, now) then
+    redis.call('DEL', lock)
+  end
+  return true
+end
+
+-- The lock does not stay held, and the release has no `kind`.
+if ARGV[2] == '0' and not ARGV[3] and release_holder(KEYS[1], KEYS[2], KEYS[3], ARGV[1]) then
+  return 1
+end
+
