@@ -9,7 +9,7 @@ use super::client::script::LuaScript;
 /// that it does not need, because Lua creates their functions in each run.
 macro_rules! script {
     ($($file:literal),+) => {
-        LuaScript::new(concat!($(include_str!(concat!("lua/", $file))),+))
+        LuaScript::new(&[$(include_str!(concat!("lua/", $file))),+])
     };
 }
 

@@ -7,11 +7,13 @@ use std::sync::{Arc, OnceLock};
 use redis::{Cmd, Script, ToRedisArgs, Value, cmd};
 use tokio::sync::Notify;
 
-pub(crate) static COMMAND: LuaScript = LuaScript::new(include_str!("command.lua"));
+pub(crate) static COMMAND: LuaScript = LuaScript::new(&[include_str!("command.lua")]);
 
-/// A script's source and its hash, which is computed on first use.
+/// A script's source and its hash, which are computed on first use.
 pub(crate) struct LuaScript {
-    text: &'static str,
+    /// Joined at run time, so that the binary has only one copy of each Lua library.
+    parts: &'static [&'static str],
+    source: OnceLock<String>,
     script: OnceLock<Script>,
     /// The script's bit in [`SentScripts`].
     bit: OnceLock<u64>,
@@ -52,20 +54,29 @@ pub(crate) struct AcquireScript {
 }
 
 impl LuaScript {
-    pub(crate) const fn new(text: &'static str) -> Self {
+    pub(crate) const fn new(parts: &'static [&'static str]) -> Self {
         Self {
-            text,
+            parts,
+            source: OnceLock::new(),
             script: OnceLock::new(),
             bit: OnceLock::new(),
         }
     }
 
+    fn source(&self) -> &str {
+        self.source.get_or_init(|| self.parts.concat())
+    }
+
+    fn hash(&self) -> &str {
+        self.script.get_or_init(|| Script::new(self.source())).get_hash()
+    }
+
     /// Returns the first two words of a call.
     pub(super) fn command(&self, is_cached: bool) -> [&str; 2] {
         if is_cached {
-            ["EVALSHA", self.script.get_or_init(|| Script::new(self.text)).get_hash()]
+            ["EVALSHA", self.hash()]
         } else {
-            ["EVAL", self.text]
+            ["EVAL", self.source()]
         }
     }
 
@@ -106,7 +117,7 @@ impl ScriptCall {
     /// Returns this call as an EVAL command with the script's source, which the server then caches.
     pub(crate) fn with_source(&self) -> Cmd {
         let mut full = cmd("EVAL");
-        full.arg(self.script.text);
+        full.arg(self.script.source());
         for word in words(&self.by_hash).skip(2) {
             full.arg(word);
         }

@@ -8,7 +8,7 @@ macro_rules! script {
         script!(@whole "local damage = repair() if damage then return damage end\n", $(include_str!($file)),+)
     };
     (@whole $($part:expr),+) => {
-        LuaScript::new(concat!(include_str!("overdue.lua"), include_str!("lib.lua"), include_str!("repair.lua"), $($part),+))
+        LuaScript::new(&[include_str!("overdue.lua"), include_str!("lib.lua"), include_str!("repair.lua"), $($part),+])
     };
 }
 
@@ -19,7 +19,7 @@ pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
 pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 /// The half of [`HAS_UNFINISHED`] that needs only the key `scheduled_groups`.
 pub(super) static FIRST_OVERDUE: LuaScript =
-    LuaScript::new(concat!(include_str!("overdue.lua"), "return first_overdue(ARGV[1])"));
+    LuaScript::new(&[include_str!("overdue.lua"), "return first_overdue(ARGV[1])"]);
 pub(super) static LEASE: LuaScript = script!("lease.lua");
 pub(super) static SIGN_OFF: LuaScript = script!("sign_off.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");
