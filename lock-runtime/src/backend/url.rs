@@ -22,9 +22,29 @@ pub(crate) enum BackendAddress {
     Url(String),
     /// The URLs of the Redlock servers.
     Redlock(Vec<String>),
-    Store(Arc<dyn DynStore>),
+    Store(StoreAddress),
     #[cfg(feature = "__sqlx")]
     SqlxPool(PoolAddress),
+}
+
+/// An application's `LockStore`, and the function that creates its backend.
+#[derive(Clone)]
+pub(crate) struct StoreAddress {
+    store: Arc<dyn DynStore>,
+    /// Only [`new`](Self::new) names this function, so the linker leaves the backend out of a
+    /// program that has no store.
+    open: OpenStore,
+}
+
+type OpenStore = fn(Arc<dyn DynStore>, &BackendSettings) -> Result<Arc<dyn Backend>, LockError>;
+
+impl StoreAddress {
+    pub(crate) fn new(store: Arc<dyn DynStore>) -> Self {
+        Self {
+            store,
+            open: |store, settings| Ok(Arc::new(LockStoreBackend::new(store, settings)?)),
+        }
+    }
 }
 
 /// The URL of an sqlx pool's database, and the pool's login.
@@ -60,7 +80,7 @@ pub(crate) fn open(
     }
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
-        BackendAddress::Store(store) => Arc::new(LockStoreBackend::new(Arc::clone(store), settings)?),
+        BackendAddress::Store(StoreAddress { store, open }) => open(Arc::clone(store), settings)?,
         #[cfg(feature = "__sqlx")]
         BackendAddress::SqlxPool(PoolAddress(url, login)) => Arc::new(super::postgres::PostgresBackend::new(
             url,

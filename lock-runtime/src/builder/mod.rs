@@ -14,7 +14,7 @@ use crate::backend::net::credentials::Credentials;
 use crate::backend::net::stream::Network;
 use crate::backend::net::tls::Tls;
 use crate::backend::settings::BackendSettings;
-use crate::backend::url::BackendAddress;
+use crate::backend::url::{BackendAddress, StoreAddress};
 #[cfg(doc)]
 use crate::error::LockError;
 #[cfg(doc)]
@@ -161,7 +161,7 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     pub fn store(mut self, store: impl LockStore) -> Self {
-        self.address = Some(BackendAddress::Store(Arc::new(store)));
+        self.address = Some(BackendAddress::Store(StoreAddress::new(Arc::new(store))));
         self
     }
 
