@@ -1,12 +1,12 @@
 //! The optional features of a backend. Callers check them before sending a request.
 
+#[cfg(feature = "queue")]
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
 #[cfg(feature = "once")]
 use super::ResultBackend;
-#[cfg(feature = "queue")]
-use super::jobs::JobBackend;
 use super::release_retries::ReleaseRetries;
 use super::{Admin, RecordBackend};
 use crate::error::LockError;
@@ -21,8 +21,9 @@ pub(crate) struct Capabilities {
     pub(crate) admin: Option<Arc<dyn Admin>>,
     #[cfg(feature = "once")]
     pub(crate) results: Option<Arc<dyn ResultBackend>>,
+    /// One of the types in `job_backends.rs`, which says why this is no `dyn JobBackend`.
     #[cfg(feature = "queue")]
-    pub(crate) jobs: Option<Arc<dyn JobBackend>>,
+    pub(crate) jobs: Option<Arc<dyn Any + Send + Sync>>,
     pub(crate) records: Option<Arc<dyn RecordBackend>>,
     /// True if a lock can have several holders.
     pub(crate) has_shared_holders: bool,
@@ -57,11 +58,6 @@ impl Capabilities {
     #[cfg(feature = "once")]
     pub(crate) fn results(&self, key: &Key) -> Result<&Arc<dyn ResultBackend>, LockError> {
         require(self.results.as_ref(), Some(key), "`once`")
-    }
-
-    #[cfg(feature = "queue")]
-    pub(crate) fn jobs(&self, key: Option<&Key>) -> Result<&Arc<dyn JobBackend>, LockError> {
-        require(self.jobs.as_ref(), key, "`on_conflict = \"queue\"`")
     }
 
     pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn RecordBackend>, LockError> {
@@ -107,6 +103,6 @@ impl Capabilities {
     }
 }
 
-fn require<T>(part: Option<T>, key: Option<&Key>, option: &'static str) -> Result<T, LockError> {
+pub(super) fn require<T>(part: Option<T>, key: Option<&Key>, option: &'static str) -> Result<T, LockError> {
     part.ok_or_else(|| LockError::unsupported(key, option, ALL_BUT_REDLOCK))
 }

@@ -14,6 +14,8 @@ pub(crate) mod claim;
 mod cleanup;
 mod error;
 #[cfg(feature = "queue")]
+pub(crate) mod job_backends;
+#[cfg(feature = "queue")]
 pub(crate) mod jobs;
 pub(crate) mod lock_store;
 pub(crate) mod memory;

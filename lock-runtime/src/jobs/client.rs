@@ -9,6 +9,7 @@ use futures_util::TryFutureExt;
 use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
+use crate::backend::job_backends::job_backend;
 use crate::backend::jobs::JobBackend;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;
@@ -34,7 +35,7 @@ pub(super) struct JobClient {
 impl JobClient {
     pub(super) fn new(manager: &LockManager, key: Option<&Key>) -> Result<Self, LockError> {
         let context = Arc::clone(&manager.0.context);
-        let store = Arc::clone(context.capabilities.jobs(key)?);
+        let store = job_backend(&context.capabilities, key)?;
         Ok(Self {
             background: manager.0.background(key.unwrap_or(&Key::from("")))?,
             context,

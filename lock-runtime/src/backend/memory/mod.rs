@@ -2,7 +2,7 @@
 //! other backends' behaviour.
 
 #[cfg(feature = "queue")]
-mod jobs;
+pub(super) mod jobs;
 mod locks;
 mod records;
 mod unix_time;

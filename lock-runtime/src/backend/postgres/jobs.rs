@@ -25,7 +25,7 @@ use crate::backend::jobs::{
 
 type Reply<T> = BackendFuture<'static, T>;
 
-pub(super) struct PostgresJobBackend {
+pub(crate) struct PostgresJobBackend {
     database: Arc<Database>,
     namespace: String,
     channel: String,

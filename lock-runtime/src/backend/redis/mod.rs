@@ -20,7 +20,7 @@ mod acquire;
 mod admin;
 pub(super) mod client;
 #[cfg(feature = "queue")]
-mod jobs;
+pub(super) mod jobs;
 mod key_names;
 mod migrating_holders;
 #[cfg(feature = "__admin")]

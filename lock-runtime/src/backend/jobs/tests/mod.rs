@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::backend::Backend;
+use crate::backend::job_backends::job_backend;
 use crate::backend::jobs::{
     DueTime, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest,
     LeasedJob, LeasedJobs, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply, Settlement,
@@ -43,7 +44,7 @@ pub(in crate::backend) struct StoreFixture {
 }
 
 pub(in crate::backend) fn jobs(backend: Arc<dyn Backend>, namespace: &str) -> Arc<dyn JobBackend> {
-    backend.capabilities(namespace).jobs.unwrap()
+    job_backend(&backend.capabilities(namespace), None).unwrap()
 }
 
 impl StoreFixture {

@@ -28,7 +28,7 @@ use crate::duration::millis;
 use crate::key::RESERVED_PREFIX;
 use crate::sync::Mutex;
 
-pub(super) struct MemoryJobBackend {
+pub(crate) struct MemoryJobBackend {
     locks: Arc<LockTable>,
     jobs: Arc<NamespaceJobs>,
     channel: String,

@@ -65,7 +65,7 @@ const MAX_LISTED: u32 = 1_000;
 const MAX_SWEPT: u32 = 200;
 const MAX_LEASED: usize = 100;
 
-pub(super) struct RedisJobBackend {
+pub(crate) struct RedisJobBackend {
     servers: Arc<Topology>,
     background: RuntimeRef,
     keys: [String; KEYS.len()],

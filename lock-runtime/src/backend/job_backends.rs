@@ -1,0 +1,38 @@
+//! Finds the [`JobBackend`] of a backend.
+//!
+//! Every program that connects creates a job backend. If that were a `dyn JobBackend` from the
+//! start, its vtable would make the linker keep all its code and scripts. So it becomes one only
+//! here, which a program without jobs never calls.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use super::capabilities::{Capabilities, require};
+use super::jobs::JobBackend;
+use super::memory::jobs::MemoryJobBackend;
+#[cfg(feature = "postgres")]
+use super::postgres::jobs::PostgresJobBackend;
+#[cfg(feature = "redis")]
+use super::redis::jobs::RedisJobBackend;
+use crate::error::LockError;
+use crate::key::Key;
+
+/// # Errors
+///
+/// [`LockError::Unsupported`], for `key`, if the backend has no jobs.
+pub(crate) fn job_backend(capabilities: &Capabilities, key: Option<&Key>) -> Result<Arc<dyn JobBackend>, LockError> {
+    let casts = [
+        cast::<MemoryJobBackend>,
+        #[cfg(feature = "redis")]
+        cast::<RedisJobBackend>,
+        #[cfg(feature = "postgres")]
+        cast::<PostgresJobBackend>,
+    ];
+    let jobs = capabilities.jobs.as_ref();
+    let found = jobs.and_then(|jobs| casts.iter().find_map(|cast| cast(jobs)));
+    require(found, key, "`on_conflict = \"queue\"`")
+}
+
+fn cast<T: JobBackend>(jobs: &Arc<dyn Any + Send + Sync>) -> Option<Arc<dyn JobBackend>> {
+    Some(Arc::clone(jobs).downcast::<T>().ok()?)
+}
