@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 
 use crate::servers::Kind;
 use crate::shell::Shell;
-use crate::{baseline, build_cost, kubernetes, mysql, packages, servers};
+use crate::{baseline, binary_size, build_cost, kubernetes, mysql, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/tools/bench/Cargo.toml";
@@ -20,6 +20,8 @@ const ON_BOTH: [&str; 2] = ["jobs", "fleet"];
 const STORES: &str = "store";
 /// The scenario that measures the compiler.
 const BUILD: &str = "build";
+/// The scenario that measures a binary.
+const SIZE: &str = "size";
 
 #[derive(clap::Args)]
 pub(crate) struct Flags {
@@ -35,7 +37,7 @@ pub(crate) struct Flags {
     /// Reach the servers through a proxy with this round-trip time, such as 40ms
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
-    /// Compare the scenarios `build`, `calls`, `nearby`, `busy`, `jobs` and `fleet` with this git revision
+    /// Compare the scenarios `build`, `size`, `calls`, `nearby`, `busy`, `jobs` and `fleet` with this git revision
     #[arg(long, value_name = "REV")]
     baseline: Option<String>,
 }
@@ -53,13 +55,16 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     if flags.may_select(BUILD) {
         build_cost::run(shell, flags.baseline.as_deref(), if flags.quick { 1 } else { 3 })?;
     }
+    if flags.may_select(SIZE) {
+        binary_size::run(shell, flags.baseline.as_deref())?;
+    }
     if flags.may_select(STORES) {
         stores(shell, flags)?;
     }
     if flags
         .only
         .as_ref()
-        .is_some_and(|only| only.starts_with(STORES) || only == BUILD)
+        .is_some_and(|only| only.starts_with(STORES) || only == BUILD || only == SIZE)
     {
         return Ok(());
     }

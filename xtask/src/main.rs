@@ -2,6 +2,7 @@
 
 mod baseline;
 mod bench;
+mod binary_size;
 mod build_cost;
 mod changes;
 mod ci;

@@ -80,7 +80,7 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
 
 /// Returns the first code span or block that begins with `prefix`. For a block, `prefix` includes
 /// the language tag, but the result does not.
-fn code<'a>(readme: &'a str, prefix: &str) -> Result<&'a str> {
+pub(crate) fn code<'a>(readme: &'a str, prefix: &str) -> Result<&'a str> {
     let code = readme
         .split('`')
         .skip(1)

@@ -11,8 +11,8 @@ pub(crate) struct Scenario {
     /// The name for `--only`.
     pub(crate) name: String,
     pub(crate) description: String,
-    /// The variant that the others are compared with.
-    pub(crate) base: Option<String>,
+    /// The variants that the others are compared with.
+    pub(crate) bases: Vec<String>,
     /// The name and the unit of each column.
     pub(crate) figures: Vec<(&'static str, &'static str)>,
     pub(crate) variants: Vec<Variant>,
@@ -42,8 +42,9 @@ impl Scenario {
         }
     }
 
+    /// Adds a variant that the others are compared with.
     pub(crate) fn base(mut self, variant: &str) -> Scenario {
-        self.base = Some(variant.to_owned());
+        self.bases.push(variant.to_owned());
         self
     }
 

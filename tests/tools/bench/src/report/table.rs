@@ -2,10 +2,10 @@
 
 use crate::report::{Scenario, Variant, statistics};
 
-/// Each variant gets a line with its medians, and with their ratios to the base.
+/// Each variant gets a line with its medians, and with their ratios to each base.
 pub(crate) fn table(scenario: &Scenario) -> String {
     let compared = scenario
-        .base
+        .bases
         .iter()
         .flat_map(|base| scenario.figures.iter().map(move |figure| (base, figure)));
     let mut head = vec!["variant".to_owned()];

@@ -46,7 +46,7 @@ async fn one_key() -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = "permits:<id>", ttl = "10s", permits = 30, on_conflict = "retry", wait = "1s")]
+#[distributed_lock(key = "permits:<id>", ttl = "10s", permits = 100, on_conflict = "retry", wait = "1s")]
 async fn permits(id: u64) -> Result<(), LockError> {
     Ok(())
 }
@@ -124,11 +124,14 @@ async fn make_call(call: Call, id: u64) -> Result<(), LockError> {
         Call::Retry => retry(id).await,
         Call::OneKey => one_key().await,
         Call::Permits => permits(id).await,
+        Call::PermitsOfOneKey => permits(0).await,
         Call::Shared => shared(id).await,
+        Call::SharedOneKey => shared(0).await,
         Call::Skip => skip(id).await,
         Call::TwoKeys => two_keys(id).await,
         Call::CommonKey => common_key(id).await,
         Call::Once => once(NEXT_ID.fetch_add(1, Ordering::Relaxed)).await.map(drop),
+        Call::Cached => once(id).await.map(drop),
         Call::Direct | Call::Job => job(id).await,
         Call::Busy(mode) => busy::call(mode).await,
         Call::Overload(patience) => busy::call_with(patience).await,

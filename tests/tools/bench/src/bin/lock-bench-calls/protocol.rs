@@ -26,10 +26,14 @@ pub(crate) enum Call {
     Retry,
     /// All callers want one key.
     OneKey,
-    /// Each caller takes one of the 30 permits of its own key.
+    /// Each caller takes one of the 100 permits of its own key.
     Permits,
+    /// All callers take one of the 100 permits of one key.
+    PermitsOfOneKey,
     /// Each caller takes a shared lock on its own key.
     Shared,
+    /// All callers take a shared lock on one key.
+    SharedOneKey,
     /// As `OwnKey`, with `on_conflict = "skip"`.
     Skip,
     /// As `OwnKey`, with `on_conflict = "queue"`.
@@ -40,6 +44,8 @@ pub(crate) enum Call {
     CommonKey,
     /// Each call stores a result under a new key.
     Once,
+    /// Each caller reads the cached result of its own key.
+    Cached,
     /// A worker runs the jobs of 300 keys.
     Job,
     /// All callers want the busy key.
