@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
-use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber;
 
 use super::acquirer::Acquirer;
@@ -27,7 +26,6 @@ pub(super) struct Request {
     /// The keys that have refused the call, as indices into the claim's keys.
     pub(super) contended: Vec<usize>,
     pub(super) timeout: Duration,
-    pub(super) cancelled: CancellationToken,
 }
 
 type Output = Option<(BackendResult<Acquired>, BootInstant)>;
@@ -49,8 +47,13 @@ impl Drop for Running<'_> {
 
 impl Acquirer {
     /// Sends the request, and returns the reply with its arrival time. Returns `None` if the call
-    /// has ended or the background thread has stopped.
-    pub(super) async fn send(self: &Arc<Self>, keys: &Keys, request: Request) -> Output {
+    /// has ended, which closes `cancelled`, or if the background thread has stopped.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        keys: &Keys,
+        request: Request,
+        cancelled: oneshot::Receiver<()>,
+    ) -> Output {
         let acquirer = Arc::clone(self);
         let begin = if request.claim.is_contended {
             Begin::InOrder
@@ -64,7 +67,7 @@ impl Acquirer {
             // If a shutdown drops the acquire, the backend releases whatever it locked.
             let reply = tokio::select! {
                 biased;
-                () = request.cancelled.cancelled() => return None,
+                _ = cancelled => return None,
                 reply = acquirer.ask_backend(&request) => reply,
             };
             acquirer.record_stored(request, &reply);

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
-use tokio_util::sync::DropGuard;
+use tokio::sync::{Notify, oneshot};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::queue::{LocalPosition, Queue, QueueName};
@@ -26,8 +25,8 @@ pub(super) struct Waiter {
     pub(super) is_woken: bool,
     /// Notifies the call that its state has changed.
     pub(super) changed: Arc<Notify>,
-    /// Cancels the request in flight when it is dropped.
-    pub(super) _cancels_request: DropGuard,
+    /// Cancels the call's last request when it is dropped, if that is still in flight.
+    pub(super) cancels_request: Option<oneshot::Sender<()>>,
     /// Makes a shutdown wait for the call.
     pub(super) _delays_shutdown: TaskTrackerToken,
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::sync::oneshot;
+
 use super::{AcquireCall, Acquisition, State};
 use crate::acquire::grant::{Grant, MAX_FENCES, Timing};
 use crate::acquire::queue::LastReply;
@@ -47,7 +49,8 @@ impl AcquireCall<'_> {
     pub(super) async fn ask(&mut self) -> Result<State, LockError> {
         let sent = self.now();
         self.own_releases.begin_request(&self.acquirer.active_leases);
-        let outgoing = match self.with(|queues| self.start_request(queues, sent))? {
+        let (cancel, cancelled) = oneshot::channel();
+        let outgoing = match self.with(|queues| self.start_request(queues, cancel, sent))? {
             Start::HandedOff(grant) => return Ok(State::Granted(grant)),
             Start::Send(outgoing) => outgoing,
         };
@@ -68,9 +71,8 @@ impl AcquireCall<'_> {
             },
             contended: self.contended.keys.clone(),
             timeout: self.limits.reply_timeout(sent, self.reply_grace()),
-            cancelled: self.cancelled.clone(),
         };
-        let reply = self.acquirer.send(self.keys, request).await;
+        let reply = self.acquirer.send(self.keys, request, cancelled).await;
         self.with(|queues| {
             let waiter = queues.waiters.get_mut(&self.id)?;
             // A wake-up that came after the request began needs another request.
@@ -89,11 +91,12 @@ impl AcquireCall<'_> {
 
     /// The call that polls for a queue also asks for a position on the server, unless the lock is
     /// probably free.
-    fn start_request(&self, queues: &mut Queues, now: BootInstant) -> Option<Start> {
+    fn start_request(&self, queues: &mut Queues, cancel: oneshot::Sender<()>, now: BootInstant) -> Option<Start> {
         let (waiter, queue) = queues.get_mut(self.id)?;
         if let Some(grant) = waiter.claim.take_hand_off() {
             return Some(Start::HandedOff(grant));
         }
+        waiter.cancels_request = Some(cancel);
         let was_woken = waiter.is_woken;
         let contended_queue = queue.filter(|queue| !matches!(queue.last_reply, LastReply::None));
         let Some(queue) = contended_queue else {

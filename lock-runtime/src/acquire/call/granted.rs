@@ -1,7 +1,5 @@
 //! [`State::Granted`] and [`State::Late`]: a grant becomes a lease, or the call starts over.
 
-use tokio_util::sync::CancellationToken;
-
 use super::{AcquireCall, Acquisition, State};
 use crate::acquire::contended_keys::ContendedKeys;
 use crate::acquire::grant::{Grant, Timing};
@@ -48,7 +46,6 @@ impl AcquireCall<'_> {
     /// would starve the other waiters.
     pub(super) fn start_over(&mut self, timing: Timing) -> Result<State, LockError> {
         let now = self.now();
-        self.cancelled = CancellationToken::new();
         self.position = None;
         self.contended = ContendedKeys::default();
         self.arrive(now)?;

@@ -57,7 +57,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 use super::acquirer::Acquirer;
 use super::contended_keys::ContendedKeys;
@@ -93,8 +92,6 @@ pub(super) struct AcquireCall<'a> {
     id: CallId,
     /// Notified when the waiter has changed.
     changed: Arc<Notify>,
-    /// Cancelled when the waiter is removed, which stops the request in flight.
-    cancelled: CancellationToken,
     limits: TimeLimits,
     /// The earliest time of the call's next request, unless it is woken.
     next_request: BootInstant,
@@ -166,7 +163,6 @@ impl<'a> AcquireCall<'a> {
             telemetry: Telemetry::capture(acquirer.context().redact_keys),
             id: 0,
             changed: Arc::default(),
-            cancelled: CancellationToken::new(),
             limits: TimeLimits::new(options, started),
             next_request: started,
             polls: Polls::new(),
@@ -214,7 +210,7 @@ impl<'a> AcquireCall<'a> {
             has_skipped_queue: false,
             is_woken: false,
             changed: Arc::clone(&self.changed),
-            _cancels_request: self.cancelled.clone().drop_guard(),
+            cancels_request: None,
             _delays_shutdown: context.tasks.token(),
         });
         self.own_releases = OwnReleases::of(&self.acquirer.active_leases, self.keys);
