@@ -184,7 +184,7 @@ async fn silent_subscription_is_replaced_on_sentinel_and_cluster() {
 async fn silent_subscription_is_replaced_with_permissions_from_guide() {
     let server = RedisServer::start();
     let (proxy, other) = (Proxy::to(&server), LockManager::connect(server.url()).await.unwrap());
-    server.cli(&[vec!["ACL", "SETUSER", "locker"], crate::permissions::rules("| jobs")].concat());
+    server.cli(&[vec!["ACL", "SETUSER", "locker"], lock_tests::acl::acl_rules("| jobs")].concat());
     let locks = LockManager::connect(proxy.url().replace("//", "//locker:secret@"))
         .await
         .unwrap();

@@ -3,6 +3,7 @@
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{Cancellation, JobState};
 use lock_tests::RedisServer;
+use lock_tests::acl::acl_rules;
 
 use crate::functions::ship_short_delay;
 use crate::support::{
@@ -10,21 +11,9 @@ use crate::support::{
     until_postponed, waiting,
 };
 
-const GUIDE: &str = include_str!("../../lock-runtime/src/guide/redis.md");
-
-/// Returns the guide's minimal ACL rules, plus the rules in its table row that starts with `row`.
-pub(crate) fn rules(row: &str) -> Vec<&'static str> {
-    let (_, rest) = GUIDE.split_once("ACL SETUSER locker ").unwrap();
-    let (smallest, rest) = rest.split_once("```").unwrap();
-    let row = rest.lines().find(|line| line.starts_with(row)).unwrap();
-    let (_, more) = row.rsplit_once(" | `").unwrap();
-    let (more, _) = more.split_once('`').unwrap();
-    smallest.split_whitespace().chain(more.split_whitespace()).collect()
-}
-
 /// Connects as a user with only the permissions for locks and jobs.
 async fn least_privileged(server: &RedisServer) -> LockManager {
-    let rules = rules("| jobs");
+    let rules = acl_rules("| jobs");
     let mut command = vec!["ACL", "SETUSER", "locker", "reset"];
     command.extend(rules);
     server.cli(&command);

@@ -10,6 +10,7 @@ use lock_runtime::store::LockStore;
 use lock_runtime::{LockManager, LockManagerBuilder};
 use lock_test_postgres::TestDatabase;
 
+use crate::acl::acl_rules;
 use crate::any_server::LOCKS_IN_USE;
 use crate::{Backend, Proxy, RedisServer, Remote, Server, Topology};
 
@@ -94,6 +95,19 @@ impl Fixture {
     pub async fn redis() -> Fixture {
         let server = RedisServer::start();
         Fixture::new("redis", server.url(), Servers::Redis(server)).await
+    }
+
+    /// A fixture on a Redis server of its own, as a user with only the commands that the guide lists.
+    /// That user has all keys and channels, because tests choose their namespaces.
+    pub async fn redis_with_smallest_acl() -> Fixture {
+        let server = RedisServer::start();
+        let mut command = vec!["ACL", "SETUSER", "locker"];
+        for row in ["| `shared`, `permits`", "| [`LockManager::holders`]", "| jobs"] {
+            command.extend(acl_rules(row));
+        }
+        command.extend(["allkeys", "allchannels"]);
+        server.cli(&command);
+        Fixture::new("redis", server.url_with("locker:secret@", ""), Servers::Redis(server)).await
     }
 
     /// A fixture on this backend. Its PostgreSQL server is shared, so the test must not break it.
@@ -218,9 +232,10 @@ fn fixture_named(name: &str) -> Pin<Box<dyn Future<Output = Fixture> + Send>> {
     match name {
         "memory" => Box::pin(Fixture::memory()),
         "redis" => Box::pin(Fixture::redis()),
+        "redis-acl" => Box::pin(Fixture::redis_with_smallest_acl()),
         "postgres" => Box::pin(Fixture::on_database("postgres", TestDatabase::recycled())),
         "pgbouncer" => Box::pin(Fixture::pgbouncer()),
-        _ => panic!("there is no backend `{name}`; write memory, redis, postgres or pgbouncer"),
+        _ => panic!("there is no backend `{name}`; write memory, redis, redis-acl, postgres or pgbouncer"),
     }
 }
 

@@ -60,6 +60,7 @@
 #[doc = include_str!("../README.md")]
 mod readme {}
 
+pub mod acl;
 pub mod any_server;
 pub mod authority;
 pub mod backends;

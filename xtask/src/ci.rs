@@ -68,6 +68,7 @@ const EACH_NIGHT: &[Step] = &[
     ("payments", |shell| fault_runs::payments(shell, 300)),
     ("pgpool", integrations::behind_pgpool),
     ("pgbouncer", test::behind_pgbouncer),
+    ("smallest ACL", test::with_smallest_acl),
     ("server valkey-9.1", |shell| test::run_on(shell, "valkey-9.1")),
     ("server redis-8.8", |shell| test::run_on(shell, "redis-8.8")),
     ("server postgres-14", |shell| test::run_on(shell, "postgres-14")),

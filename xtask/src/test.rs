@@ -219,7 +219,7 @@ pub(crate) fn build_chaos(shell: &Shell) -> Result<()> {
 pub(crate) fn run_on(shell: &Shell, name: &str) -> Result<()> {
     let server = servers::provide(shell, name)?;
     let (mut command, other_server) = match server.kind {
-        Kind::Redis => (backend_suites(shell, "redis")?, ON_POSTGRES),
+        Kind::Redis => (backend_suites(shell, "redis,redis-acl")?, ON_POSTGRES),
         Kind::Postgres => {
             let mut command = backend_suites(shell, "postgres")?;
             command.args(["--test", "postgres"]);
@@ -243,6 +243,15 @@ pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
     shell.run(command.arg("--").args(skipped.iter().flat_map(|test| ["--skip", test])))
 }
 
+/// Runs the backend suites on Redis, as a user with only the permissions that the guide lists.
+///
+/// # Errors
+/// When a program is missing, or anything fails.
+pub(crate) fn with_smallest_acl(shell: &Shell) -> Result<()> {
+    let mut command = backend_suites(shell, "redis-acl")?;
+    shell.run(command.args(["--", "--skip", ON_REDIS, "--skip", ON_POSTGRES]))
+}
+
 /// Runs the TLS tests with AWS-LC instead of ring.
 ///
 /// # Errors
@@ -262,12 +271,12 @@ pub(crate) fn with_aws_lc(shell: &Shell) -> Result<()> {
     shell.run(command.args(["--", "tls::", "--skip", "its_own_tls"]))
 }
 
-fn backend_suites(shell: &Shell, backend: &str) -> Result<Command> {
-    // Some tests in these suites start a specific server, whatever `backend` is.
+fn backend_suites(shell: &Shell, backends: &str) -> Result<Command> {
+    // Some tests in these suites start a specific server, whatever `backends` has.
     packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
     let mut command = with_heavy_threads(cargo_test(shell, WORKSPACE));
     command.args(BACKEND_SUITES.iter().flat_map(|suite| ["--test", suite]));
-    command.env("LOCK_TESTS_BACKENDS", backend);
+    command.env("LOCK_TESTS_BACKENDS", backends);
     Ok(command)
 }
 
