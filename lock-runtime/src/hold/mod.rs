@@ -186,14 +186,14 @@ impl Hold {
             return None.into();
         };
         let all = async move {
-            let mut confirmed = first.await;
+            let mut confirmed = first.wait().await;
             for handle in handles {
                 // In an outage, each further wait would only add its timeout. But a call with
                 // `once` must not return before its result is stored.
                 if confirmed.is_err() && !handle.inner().has_result() {
                     drop(handle.release());
                 } else if let Some(release) = handle.end_call() {
-                    confirmed = confirmed.and(release.await);
+                    confirmed = confirmed.and(release.wait().await);
                 }
             }
         };

@@ -38,6 +38,25 @@ enum HandleState {
     Released,
 }
 
+/// A release that a call waits for before it returns.
+pub(crate) struct CallRelease {
+    release: PendingRelease,
+    deadline: Option<Deadline>,
+}
+
+impl CallRelease {
+    pub(crate) async fn wait(self) -> Result<(), Unconfirmed> {
+        let outcome = match self.deadline {
+            Some(deadline) => Box::pin(deadline.limit(self.release.wait())).await,
+            None => Ok(self.release.wait().await),
+        };
+        match outcome {
+            Ok(ReleaseOutcome::Released | ReleaseOutcome::Lost(_)) => Ok(()),
+            Ok(ReleaseOutcome::Failed(_)) | Err(Elapsed) => Err(Unconfirmed),
+        }
+    }
+}
+
 /// The backend has not confirmed a release in time. The release continues in the background, which
 /// also logs its failure.
 pub(crate) struct Unconfirmed;
@@ -134,10 +153,9 @@ impl LeaseHandle {
         self.release_after(HoldEnd::Completed, Until::Answered)
     }
 
-    /// Like [`release`](Self::release), for a call that is about to return. The future waits as
-    /// long as that call must. If the options allow it, that is only until the release is written
-    /// to the socket.
-    pub(crate) fn end_call(&mut self) -> Option<impl Future<Output = Result<(), Unconfirmed>> + use<>> {
+    /// Like [`release`](Self::release), for a call that is about to return. If the options allow
+    /// it, that call waits only until the release is written to the socket.
+    pub(crate) fn end_call(&mut self) -> Option<CallRelease> {
         let until = if self.inner().options.may_return_early {
             Until::Written
         } else {
@@ -151,16 +169,7 @@ impl LeaseHandle {
         let limit = lease.context.request_limit();
         let has_limit = lease.options.role == Role::Call && limit < Duration::MAX;
         let deadline = has_limit.then(|| Deadline::after(self.background(), limit));
-        Some(async move {
-            let outcome = match deadline {
-                Some(deadline) => Box::pin(deadline.limit(release.wait())).await,
-                None => Ok(release.wait().await),
-            };
-            match outcome {
-                Ok(ReleaseOutcome::Released | ReleaseOutcome::Lost(_)) => Ok(()),
-                Ok(ReleaseOutcome::Failed(_)) | Err(Elapsed) => Err(Unconfirmed),
-            }
-        })
+        Some(CallRelease { release, deadline })
     }
 
     /// Makes the shutdown of the lease's manager wait until this handle is dropped, also after its
