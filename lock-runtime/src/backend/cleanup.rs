@@ -179,12 +179,12 @@ mod tests {
             is_contended: true,
         };
         let mut request = Release::new(AfterRelease::Nothing);
-        request.successor = Some(Successor {
+        request.successor = Some(Box::new(Successor {
             value: OwnerToken::for_test(2, "owner"),
             waited: Duration::ZERO,
             calls: 1,
             waiter: std::sync::Weak::new(),
-        });
+        }));
         release(&server, &claim, request, Duration::from_secs(1)).await.unwrap();
         assert_eq!(*server.named_successor.lock(), [true, false]);
     }

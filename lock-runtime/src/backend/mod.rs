@@ -245,7 +245,8 @@ pub(crate) enum AfterRelease {
 
 pub(crate) struct Release {
     pub(crate) after: AfterRelease,
-    pub(crate) successor: Option<Successor>,
+    /// Boxed, because it is rare, and each layer of a release would have room for it.
+    pub(crate) successor: Option<Box<Successor>>,
     /// Notified when the release has been written to the socket. A backend notifies it only if the
     /// release is a single request that no later acquire of this manager can overtake.
     pub(crate) written: Option<Arc<Notify>>,

@@ -431,7 +431,7 @@ async fn release_each(
     let now = leases.background.clock.now();
     let release = |index: usize, part| {
         let successor = match begin {
-            Begin::InOrder => leases.waiters.wake(part, now),
+            Begin::InOrder => leases.waiters.wake(part, now).map(Box::new),
             // A waiter that came after `begin` was chosen counts like one of another process.
             Begin::Here => None,
         };

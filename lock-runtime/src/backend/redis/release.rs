@@ -35,44 +35,26 @@ impl Server for RedisBackend {
         &self.0.releases
     }
 
-    async fn send_release(&self, claim: &Claim, release: Release, timeout: Duration) -> BackendResult<Released> {
-        let name = claim.name();
+    async fn send_release(&self, claim: &Claim, mut release: Release, timeout: Duration) -> BackendResult<Released> {
         let deadline = self.deadline(timeout)?;
-        let written = if self.has_one_connection() {
-            release.written
-        } else {
-            None
-        };
+        if !self.has_one_connection() {
+            release.written = None;
+        }
         // The batch only deletes a lock without the waiters flag. But a claim that has waited may
         // have waiters behind it that have set no flag. A reply of -1 says to repeat it alone.
         if claim.value.mode == LockMode::Exclusive
             && release.after == AfterRelease::Nothing
             && !claim.is_contended
             && release.successor.is_none()
-            && let Some(connection) = self.connection(name, &deadline).await?
+            && let Some(connection) = self.connection(claim.name(), &deadline).await?
             && let Some(reply @ Value::Int(0..)) = self
-                .release_in_batch(&connection, claim, written.clone(), &deadline)
+                .release_in_batch(&connection, claim, release.written.clone(), &deadline)
                 .await?
         {
             return reply::released(&reply);
         }
-        let value = claim.value.text();
-        let mut script = self.release_with_queue(name, &value, release.after);
-        if let Some(successor) = release.successor {
-            script = script
-                .arg(("successor", successor.value.text(), micros(successor.waited)))
-                .arg((millis(POSITION_TTL), 0, 0, successor.calls, 0))
-                .arg(&self.0.subscriptions.granted_channel);
-        }
-        script.written = written;
-        // Box the futures: they are large.
-        if claim.value.mode == LockMode::Exclusive {
-            return Box::pin(self.release_exclusive(name, &script, value.as_bytes(), release.after, &deadline)).await;
-        }
-        match Box::pin(self.0.topology.run_unsplit(name, &script, &deadline)).await? {
-            Some(reply) => reply::released(&reply),
-            None => Box::pin(self.release_in_steps(claim, release.after, &deadline)).await,
-        }
+        // Box the future: it is large.
+        Box::pin(self.release_alone(claim, release, &deadline)).await
     }
 
     fn cancel(&self, connection: Connection) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
@@ -89,6 +71,29 @@ impl Server for RedisBackend {
 }
 
 impl RedisBackend {
+    async fn release_alone(&self, claim: &Claim, release: Release, deadline: &Deadline) -> BackendResult<Released> {
+        let name = claim.name();
+        let value = claim.value.text();
+        let mut script = self.release_with_queue(name, &value, release.after);
+        if let Some(successor) = release.successor {
+            script = script
+                .arg(("successor", successor.value.text(), micros(successor.waited)))
+                .arg((millis(POSITION_TTL), 0, 0, successor.calls, 0))
+                .arg(&self.0.subscriptions.granted_channel);
+        }
+        script.written = release.written;
+        if claim.value.mode == LockMode::Exclusive {
+            return self
+                .release_exclusive(name, &script, value.as_bytes(), release.after, deadline)
+                .await;
+        }
+        match self.0.topology.run_unsplit(name, &script, deadline).await? {
+            Some(reply) => reply::released(&reply),
+            // Box the future: only a slot migration needs it.
+            None => Box::pin(self.release_in_steps(claim, release.after, deadline)).await,
+        }
+    }
+
     /// Runs `script`, which releases the lock with this `value`. If that script cannot run,
     /// releases the lock without its wait queue.
     pub(super) async fn release_exclusive(

@@ -236,12 +236,12 @@ impl Caller<'_> {
     pub(super) async fn release_to(&self, successor: &Caller<'_>) -> Released {
         let is_waiting = Arc::new(());
         let mut release = Release::new(AfterRelease::Nothing);
-        release.successor = Some(Successor {
+        release.successor = Some(Box::new(Successor {
             value: successor.claim.value.clone(),
             waited: successor.request.waited,
             calls: successor.queue.calls,
             waiter: Arc::downgrade(&is_waiting),
-        });
+        }));
         self.send_release(&self.claim, release).await
     }
 
