@@ -2,7 +2,6 @@
 //! server.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -119,13 +118,14 @@ impl OwnerToken {
         let mut text = String::with_capacity(64 + self.owner.len() + self.function.len());
         text.push_str(self.token.hyphenated().encode_lower(&mut Uuid::encode_buffer()));
         let long_hold = self.long_hold.as_deref().map_or("", String::as_str);
+        let mut number = itoa::Buffer::new();
         text.extend([" ", &self.owner, "\t", self.function, long_hold]);
-        // Writing to a `String` cannot fail.
-        let _ = match self.mode {
-            LockMode::Exclusive => write!(text, "\t{}", self.since),
-            LockMode::Shared => write!(text, "\t{}\tshared", self.since),
-            LockMode::Permits(count) => write!(text, "\t{}\t{count}", self.since),
-        };
+        text.extend(["\t", number.format(self.since)]);
+        match self.mode {
+            LockMode::Exclusive => {}
+            LockMode::Shared => text.push_str("\tshared"),
+            LockMode::Permits(count) => text.extend(["\t", number.format(count)]),
+        }
         text
     }
 }
