@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
-use tokio::task::unconstrained;
 use tracing::instrument::WithSubscriber;
 
 use super::acquirer::Acquirer;
@@ -14,7 +13,7 @@ use super::multi_key;
 use super::queue::CallId;
 use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim};
 use crate::background::clock::BootInstant;
-use crate::background::task::Task;
+use crate::background::task::{self, Task};
 use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::release;
@@ -34,7 +33,7 @@ type Output = Option<(BackendResult<Acquired>, BootInstant)>;
 struct Running<'a> {
     leases: &'a ActiveLeases,
     keys: &'a Keys,
-    output: Option<oneshot::Receiver<Output>>,
+    output: Option<task::Running<Output>>,
 }
 
 impl Drop for Running<'_> {
@@ -79,10 +78,9 @@ impl Acquirer {
         };
         let leases = &self.active_leases;
         let mut running = Running { leases, keys, output };
-        // See `Task::join` for the budget.
-        let reply = unconstrained(running.output.as_mut()?).await;
+        let reply = running.output.as_mut()?.await;
         running.output = None;
-        reply.ok()?
+        reply?
     }
 
     async fn ask_backend(&self, request: &Request) -> BackendResult<Acquired> {

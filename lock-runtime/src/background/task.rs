@@ -1,106 +1,147 @@
 //! Requests that run to completion in the background, even if nobody awaits them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake};
+use std::task::{Context, Poll};
 
+use async_task::{FallibleTask, Runnable};
+use futures_util::FutureExt;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 
 use crate::background::thread_exit;
 use crate::sync::Mutex;
 
-type Request<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+/// Polls requests on a tokio runtime, in the order in which they were woken.
+///
+/// Unlike `tokio::spawn`, it lets the caller do the first poll. And all requests that one read of
+/// replies wakes share one tokio task.
+pub(crate) struct Executor {
+    runtime: Handle,
+    /// While this is not empty, a [`Batch`] is on its way to take it.
+    woken: Mutex<Vec<Runnable>>,
+}
+
+impl Executor {
+    pub(crate) fn new(runtime: Handle) -> Arc<Self> {
+        Arc::new(Self {
+            runtime,
+            woken: Mutex::default(),
+        })
+    }
+
+    /// Polls `request` only on the runtime, after the requests that were spawned earlier.
+    pub(crate) fn spawn<T: Send + 'static>(
+        self: &Arc<Self>,
+        request: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        let (request, task) = self.create(request);
+        request.schedule();
+        task
+    }
+
+    /// Polls `request` once on this thread, and on the runtime after it has been woken. So it
+    /// begins without a thread switch, and does not need the caller to go on.
+    ///
+    /// The first poll must not use the current runtime, which is the caller's or none. Entering
+    /// ours would panic in a destructor that `tokio::spawn` runs.
+    pub(crate) fn begin_here<T: Send + 'static>(
+        self: &Arc<Self>,
+        request: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        let (request, task) = self.create(request);
+        if thread_exit::is_tokio_gone() {
+            request.schedule();
+        } else {
+            poll(request);
+        }
+        task
+    }
+
+    fn create<T: Send + 'static>(
+        self: &Arc<Self>,
+        request: impl Future<Output = T> + Send + 'static,
+    ) -> (Runnable, Task<T>) {
+        let executor = Arc::clone(self);
+        let schedule = move |request| executor.schedule(request);
+        // Tokio's cooperative budget belongs to the task that happens to poll the request.
+        let (request, output) = async_task::spawn(unconstrained(request), schedule);
+        (request, Task::Running(Running(Some(output.fallible()))))
+    }
+
+    fn schedule(self: &Arc<Self>, request: Runnable) {
+        let mut woken = self.woken.lock();
+        let is_first = woken.is_empty();
+        woken.push(request);
+        // A runtime that has shut down drops the batch at once, which takes the mutex.
+        drop(woken);
+        if is_first {
+            let mut batch = Batch(Some(Arc::clone(self)));
+            self.runtime
+                .spawn(async move { batch.take().into_iter().for_each(poll) });
+        }
+    }
+}
+
+/// The right to take an executor's woken requests, once. If the runtime shuts down before that, the
+/// requests are dropped with this, so that their callers learn of it.
+struct Batch(Option<Arc<Executor>>);
+
+impl Batch {
+    fn take(&mut self) -> Vec<Runnable> {
+        match self.0.take() {
+            Some(executor) => std::mem::take(&mut *executor.woken.lock()),
+            None => Vec::new(),
+        }
+    }
+}
+
+impl Drop for Batch {
+    fn drop(&mut self) {
+        drop(self.take());
+    }
+}
+
+/// As in a tokio task, a panic has been reported, and ends only the request.
+fn poll(request: Runnable) {
+    drop(catch_unwind(AssertUnwindSafe(|| request.run())));
+}
 
 pub(crate) enum Task<T> {
     Done(T),
-    Running(oneshot::Receiver<T>),
-}
-
-impl<T: Send + 'static> Task<T> {
-    /// Polls `request` only on `runtime`, after the requests that were spawned earlier.
-    pub(crate) fn spawn(runtime: &Handle, request: Request<T>) -> Self {
-        let (sender, output) = oneshot::channel();
-        spawn(runtime, request, sender);
-        Self::Running(output)
-    }
-
-    /// Polls `request` once on this thread, and on `runtime` after it has been woken. So it begins
-    /// without a thread switch, and does not need the caller to go on.
-    ///
-    /// The first poll must not use the current runtime, which is the caller's or none. Entering
-    /// `runtime` would panic in a destructor that `tokio::spawn` runs.
-    pub(crate) fn begin_here(runtime: &Handle, mut request: Request<T>) -> Self {
-        if thread_exit::is_tokio_gone() {
-            return Self::spawn(runtime, request);
-        }
-        let (sender, output) = oneshot::channel();
-        let waker = Arc::new(SpawnOnWake {
-            runtime: runtime.clone(),
-            state: Mutex::new(State::Polling),
-        });
-        let first_poll = catch_unwind(AssertUnwindSafe(|| {
-            let waker = Arc::clone(&waker).into();
-            pin!(unconstrained(&mut request)).poll(&mut Context::from_waker(&waker))
-        }));
-        match first_poll {
-            Ok(Poll::Ready(output)) => return Self::Done(output),
-            Ok(Poll::Pending) => waker.suspend(request, sender),
-            // As in a spawned task, the panic has been reported, and ends only the request.
-            Err(_) => {}
-        }
-        Self::Running(output)
-    }
+    Running(Running<T>),
 }
 
 impl<T> Task<T> {
-    /// Returns the output, or `None` if the task has panicked or its runtime has shut down.
+    /// Returns the output, or `None` if the request has panicked or its runtime has shut down.
     pub(crate) async fn join(self) -> Option<T> {
         match self {
             Self::Done(output) => Some(output),
-            // Opt out of tokio's cooperative budget. Under a `block_on` inside a tokio task, the
-            // budget is never refilled, so this could hang.
-            Self::Running(output) => unconstrained(output).await.ok(),
+            Self::Running(running) => running.await,
         }
     }
 }
 
-fn spawn<T: Send + 'static>(runtime: &Handle, request: Request<T>, sender: oneshot::Sender<T>) {
-    runtime.spawn(async move { drop(sender.send(request.await)) });
-}
+/// Resolves as [`Task::join`] does. The request goes on if this is dropped, which is the only time
+/// that the field is `None`.
+pub(crate) struct Running<T>(Option<FallibleTask<T>>);
 
-/// Spawns a request when it is first woken. To spawn it at once would wake the runtime's thread for
-/// nothing.
-struct SpawnOnWake<T> {
-    runtime: Handle,
-    state: Mutex<State<T>>,
-}
+impl<T> Future for Running<T> {
+    type Output = Option<T>;
 
-enum State<T> {
-    Polling,
-    Suspended(Request<T>, oneshot::Sender<T>),
-    Woken,
-}
-
-impl<T: Send + 'static> SpawnOnWake<T> {
-    fn suspend(&self, request: Request<T>, sender: oneshot::Sender<T>) {
-        let mut state = self.state.lock();
-        if matches!(*state, State::Polling) {
-            *state = State::Suspended(request, sender);
-        } else {
-            drop(state);
-            spawn(&self.runtime, request, sender);
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        match &mut self.0 {
+            Some(task) => task.poll_unpin(context),
+            None => Poll::Ready(None),
         }
     }
 }
 
-impl<T: Send + 'static> Wake for SpawnOnWake<T> {
-    fn wake(self: Arc<Self>) {
-        let state = std::mem::replace(&mut *self.state.lock(), State::Woken);
-        if let State::Suspended(request, sender) = state {
-            spawn(&self.runtime, request, sender);
+impl<T> Drop for Running<T> {
+    fn drop(&mut self) {
+        if let Some(task) = self.0.take() {
+            task.detach();
         }
     }
 }
@@ -108,6 +149,8 @@ impl<T: Send + 'static> Wake for SpawnOnWake<T> {
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
+
+    use tokio::sync::oneshot;
 
     use super::*;
 
@@ -120,7 +163,7 @@ mod tests {
             began.send(()).unwrap();
             ended.send(replied.await).unwrap();
         };
-        drop(Task::begin_here(&Handle::current(), Box::pin(request)));
+        drop(Executor::new(Handle::current()).begin_here(request));
         assert_eq!(has_begun.try_recv(), Ok(()));
         reply.send(7).unwrap();
         assert_eq!(has_ended.await, Ok(Ok(7)));
@@ -138,8 +181,49 @@ mod tests {
             }
         });
         assert_eq!(
-            Task::begin_here(&Handle::current(), Box::pin(request)).join().await,
+            Executor::new(Handle::current()).begin_here(request).join().await,
             Some(7)
         );
+    }
+
+    #[tokio::test]
+    async fn spawned_requests_begin_in_order() {
+        let executor = Executor::new(Handle::current());
+        let order = Arc::new(Mutex::new(Vec::new()));
+        let mut tasks = Vec::new();
+        for number in 0..100 {
+            let order = Arc::clone(&order);
+            tasks.push(executor.spawn(async move { order.lock().push(number) }));
+        }
+        for task in tasks {
+            task.join().await.unwrap();
+        }
+        assert_eq!(*order.lock(), Vec::from_iter(0..100));
+    }
+
+    #[tokio::test]
+    async fn panic_ends_only_its_own_request() {
+        let executor = Executor::new(Handle::current());
+        let begun_here = executor.begin_here(async { panic!("a fault") });
+        let spawned = executor.spawn(async { panic!("a fault") });
+        let in_same_batch = executor.spawn(async { 7 });
+        assert_eq!(begun_here.join().await, None::<()>);
+        assert_eq!(spawned.join().await, None::<()>);
+        assert_eq!(in_same_batch.join().await, Some(7));
+    }
+
+    #[test]
+    fn callers_learn_that_runtime_has_shut_down() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let executor = Executor::new(runtime.handle().clone());
+        let (reply, replied) = oneshot::channel::<()>();
+        let woken_later = executor.begin_here(replied);
+        let spawned_before = executor.spawn(async {});
+        drop(runtime);
+        let spawned_after = executor.spawn(async {});
+        drop(reply);
+        assert_eq!(spawned_before.join().now_or_never(), Some(None));
+        assert_eq!(spawned_after.join().now_or_never(), Some(None));
+        assert_eq!(woken_later.join().now_or_never(), Some(None));
     }
 }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::backend::{Claim, Successor};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::{BackgroundRuntime, boxed};
-use crate::background::task::Task;
+use crate::background::task::{Executor, Task};
 use crate::context::ManagerContext;
 use crate::fence::Fence;
 use crate::key::Keys;
@@ -25,6 +25,7 @@ use crate::lease::timer::LeaseTimer;
 pub(crate) struct ActiveLeases {
     pub(crate) context: Arc<ManagerContext>,
     pub(crate) background: Arc<BackgroundRuntime>,
+    executor: Arc<Executor>,
     pub(super) timer: Arc<LeaseTimer>,
     pub(crate) releases: Arc<ReleasesInFlight>,
     pub(super) waiters: Arc<dyn Waiters>,
@@ -74,6 +75,7 @@ impl ActiveLeases {
     ) -> Self {
         Self {
             context,
+            executor: Executor::new(background.handle().clone()),
             background,
             timer: Arc::default(),
             releases: Arc::default(),
@@ -87,17 +89,17 @@ impl ActiveLeases {
         begin: Begin,
         request: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
-        let runtime = self.background.handle();
-        let mut request = boxed(self.context.tasks.track_future(request));
+        let request = self.context.tasks.track_future(request);
         if self.context.capabilities.is_in_process {
+            let mut request = boxed(request);
             match unconstrained(&mut request).now_or_never() {
                 Some(output) => Task::Done(output),
-                None => Task::spawn(runtime, request),
+                None => self.executor.spawn(request),
             }
         } else if begin == Begin::InOrder || self.background.is_stopped() {
-            Task::spawn(runtime, request)
+            self.executor.spawn(request)
         } else {
-            Task::begin_here(runtime, request)
+            self.executor.begin_here(request)
         }
     }
 

@@ -90,7 +90,8 @@ impl PendingRelease {
                 () = written, if !self.written.is_empty() => ReleaseOutcome::Released,
             }
         };
-        // `select!` itself needs tokio's budget; see `Task::join`.
+        // Opt out of tokio's cooperative budget, which `select!` needs. Under a `block_on` inside a
+        // tokio task, the budget is never refilled, so this could hang.
         unconstrained(outcome).await
     }
 }
