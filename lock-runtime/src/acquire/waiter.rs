@@ -25,7 +25,7 @@ pub(super) struct Waiter {
     pub(super) is_woken: bool,
     /// Notifies the call that its state has changed.
     pub(super) changed: Arc<Notify>,
-    /// Cancels the call's last request when it is dropped, if that is still in flight.
+    /// Nothing is sent on this channel. Dropping the sender cancels the call's request in flight.
     pub(super) cancels_request: Option<oneshot::Sender<()>>,
     /// Makes a shutdown wait for the call.
     pub(super) _delays_shutdown: TaskTrackerToken,

@@ -15,11 +15,14 @@ use crate::sync::Mutex;
 
 /// Polls requests on a tokio runtime, in the order in which they were woken.
 ///
-/// Unlike `tokio::spawn`, it lets the caller do the first poll. And all requests that one read of
-/// replies wakes share one tokio task.
+/// Unlike `tokio::spawn`, it lets the caller do the first poll. And requests that are woken
+/// together, such as by one read from a socket, are polled by one tokio task.
+///
+/// The runtime does not own a suspended request, so after a shutdown it is dropped only when it is
+/// next woken. A request must wait for something that a shutdown wakes, such as a timer.
 pub(crate) struct Executor {
     runtime: Handle,
-    /// While this is not empty, a [`Batch`] is on its way to take it.
+    /// While this is not empty, a tokio task with a [`Batch`] has been spawned to empty it.
     woken: Mutex<Vec<Runnable>>,
 }
 
@@ -65,7 +68,8 @@ impl Executor {
     ) -> (Runnable, Task<T>) {
         let executor = Arc::clone(self);
         let schedule = move |request| executor.schedule(request);
-        // Tokio's cooperative budget belongs to the task that happens to poll the request.
+        // Opt out of tokio's cooperative budget. A batch would share one, and the first poll would
+        // depend on what the caller has left of its own.
         let (request, output) = async_task::spawn(unconstrained(request), schedule);
         (request, Task::Running(Running(Some(output.fallible()))))
     }
@@ -84,8 +88,8 @@ impl Executor {
     }
 }
 
-/// The right to take an executor's woken requests, once. If the runtime shuts down before that, the
-/// requests are dropped with this, so that their callers learn of it.
+/// Takes an executor's woken requests when its tokio task runs. If that task is dropped first, this
+/// drops them, so that their callers get `None`.
 struct Batch(Option<Arc<Executor>>);
 
 impl Batch {
@@ -103,7 +107,7 @@ impl Drop for Batch {
     }
 }
 
-/// As in a tokio task, a panic has been reported, and ends only the request.
+/// Catches a panic, so that the rest of the batch still runs. The panic hook has reported it.
 fn poll(request: Runnable) {
     drop(catch_unwind(AssertUnwindSafe(|| request.run())));
 }
