@@ -4,8 +4,9 @@
 //! that token before it changes the lock, so requests are safe to retry.
 //!
 //! A free exclusive lock is acquired with a SET, and deleted by a script call that concurrent
-//! releases share. `lua/acquire.lua` and `lua/lib/release.lua` handle everything else. A waiter
-//! appends a flag to the lock's value, so that the release passes the lock on instead.
+//! releases share. While nobody waits, `lua/shortcuts/` answers readers, permits and calls with
+//! `once`. `lua/acquire.lua` and `lua/lib/release.lua` handle everything else. A waiter appends a
+//! flag to the lock's value, so that the release passes the lock on instead.
 //!
 //! **Waiters** from all processes form a wait queue on the server, in arrival order. A release
 //! grants the lock to the first waiter, or reserves it, and sends a message. If a lock expires or

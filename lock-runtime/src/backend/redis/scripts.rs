@@ -5,8 +5,9 @@ use super::client::script::LuaScript;
 /// Builds a script from files in `lua/`: first the libraries, then the main file.
 ///
 /// A *shortcut* answers a common request with less work, and must have the same effect as the main
-/// file. The simulation's test `shortcuts` compares them. A shortcut comes before the libraries
-/// that it does not need, because Lua creates their functions in each run.
+/// file. The simulation's test `shortcuts` compares them for [`ACQUIRE`] and [`RELEASE`]. A
+/// shortcut comes before the libraries that it does not need, because Lua creates their functions
+/// in each run.
 macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(&[$(include_str!(concat!("lua/", $file))),+])
@@ -22,6 +23,7 @@ pub(super) static ACQUIRE: LuaScript = script!(
     "lib/wait_queues.lua",
     "acquire.lua"
 );
+// No shortcuts: they would write before `when_full.lua`, and fail on a server without free memory.
 pub(super) static ACQUIRE_FOR_JOB: LuaScript = script!(
     "lib/fences.lua",
     "lib/holders.lua",

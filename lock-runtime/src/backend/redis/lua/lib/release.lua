@@ -43,6 +43,7 @@ local function release(keys, args)
   end
 
   local reply = holds and 1 or lock.value and not (claim.mode and lock.mode) and 2 or 0
+  -- `shortcuts/release_holder.lua` must have the same effect.
   if claim.mode and lock.mode then
     if holds then
       lock.count = lock.count - redis.call('ZREM', lock.holders, claim.value)

@@ -194,7 +194,7 @@ local function wake_sleepers(lock)
   end
 end
 
--- Makes the claim a holder.
+-- Makes the claim a holder. `shortcuts/acquire_holder.lua` must write the same.
 local function take(lock, claim, ttl_ms)
   -- The first holder of a shared lock always writes a new value. Otherwise a release that is still
   -- running in steps (migrating_holders.rs) could match the old value and delete the lock.

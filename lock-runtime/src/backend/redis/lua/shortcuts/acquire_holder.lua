@@ -1,5 +1,6 @@
 -- Adds a reader or a semaphore's holder, if the lock has room, no waiter and no expired holder. It
--- writes what `take` does. `acquire.lua` describes the keys and arguments.
+-- writes what `take` in `lib/wait_queues.lua` does, in the same order and for the same reasons.
+-- `acquire.lua` describes the keys and arguments.
 --
 -- Returns the script's reply, or nil if it has changed nothing and `acquire.lua` must decide.
 local function acquire_holder(lock, queue, holders, stream, value, ttl_ms, fences)
