@@ -5,8 +5,9 @@
 //! or not at all.
 //!
 //! Callers send what the runtime would, so the sequences take each server's shortcuts as well as
-//! its long way. On Redis, a first try is a plain `SET`, `acquire_once.lua` or `acquire_holder.lua`,
-//! and its release is `release_batch.lua`, `release_once.lua` or `release_holder.lua`.
+//! its long way. On Redis, a first try is a plain `SET`, `acquire_once.lua` or
+//! `acquire_holder.lua`, and its release is `release_batch.lua`, `release_once.lua` or
+//! `release_holder.lua`.
 
 mod generator;
 mod steps;
