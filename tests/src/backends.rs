@@ -107,7 +107,8 @@ impl Fixture {
         }
         command.extend(["allkeys", "allchannels"]);
         server.cli(&command);
-        Fixture::new("redis", server.url_with("locker:secret@", ""), Servers::Redis(server)).await
+        let url = server.url_with("locker:secret@", "");
+        Fixture::new("redis-acl", url, Servers::Redis(server)).await
     }
 
     /// A fixture on this backend. Its PostgreSQL server is shared, so the test must not break it.
