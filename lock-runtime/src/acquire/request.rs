@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
+use tokio::task::unconstrained;
 use tracing::instrument::WithSubscriber;
 
 use super::acquirer::Acquirer;
@@ -13,7 +14,7 @@ use super::multi_key;
 use super::queue::CallId;
 use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim};
 use crate::background::clock::BootInstant;
-use crate::background::task::{self, Task};
+use crate::background::task::Task;
 use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::release;
@@ -33,7 +34,7 @@ type Output = Option<(BackendResult<Acquired>, BootInstant)>;
 struct Running<'a> {
     leases: &'a ActiveLeases,
     keys: &'a Keys,
-    output: Option<task::Running<Output>>,
+    output: Option<oneshot::Receiver<Output>>,
 }
 
 impl Drop for Running<'_> {
@@ -78,9 +79,10 @@ impl Acquirer {
         };
         let leases = &self.active_leases;
         let mut running = Running { leases, keys, output };
-        let reply = running.output.as_mut()?.await;
+        // See `Task::join` for the budget.
+        let reply = unconstrained(running.output.as_mut()?).await;
         running.output = None;
-        reply?
+        reply.ok()?
     }
 
     async fn ask_backend(&self, request: &Request) -> BackendResult<Acquired> {

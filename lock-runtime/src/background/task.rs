@@ -1,13 +1,12 @@
 //! Requests that run to completion in the background, even if nobody awaits them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use async_task::{FallibleTask, Runnable};
+use async_task::Runnable;
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 
 use crate::background::thread_exit;
@@ -68,10 +67,15 @@ impl Executor {
     ) -> (Runnable, Task<T>) {
         let executor = Arc::clone(self);
         let schedule = move |request| executor.schedule(request);
+        // async-task could pass the output on, but aborts the process if the caller's waker or the
+        // output's destructor panics.
+        let (sender, output) = oneshot::channel();
+        let request = request.map(|output| drop(sender.send(output)));
         // Opt out of tokio's cooperative budget. A batch would share one, and the first poll would
         // depend on what the caller has left of its own.
-        let (request, output) = async_task::spawn(unconstrained(request), schedule);
-        (request, Task::Running(Running(Some(output.fallible()))))
+        let (request, task) = async_task::spawn(unconstrained(request), schedule);
+        task.detach();
+        (request, Task::Running(output))
     }
 
     fn schedule(self: &Arc<Self>, request: Runnable) {
@@ -114,7 +118,7 @@ fn poll(request: Runnable) {
 
 pub(crate) enum Task<T> {
     Done(T),
-    Running(Running<T>),
+    Running(oneshot::Receiver<T>),
 }
 
 impl<T> Task<T> {
@@ -122,30 +126,9 @@ impl<T> Task<T> {
     pub(crate) async fn join(self) -> Option<T> {
         match self {
             Self::Done(output) => Some(output),
-            Self::Running(running) => running.await,
-        }
-    }
-}
-
-/// Resolves as [`Task::join`] does. The request goes on if this is dropped, which is the only time
-/// that the field is `None`.
-pub(crate) struct Running<T>(Option<FallibleTask<T>>);
-
-impl<T> Future for Running<T> {
-    type Output = Option<T>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
-        match &mut self.0 {
-            Some(task) => task.poll_unpin(context),
-            None => Poll::Ready(None),
-        }
-    }
-}
-
-impl<T> Drop for Running<T> {
-    fn drop(&mut self) {
-        if let Some(task) = self.0.take() {
-            task.detach();
+            // Opt out of tokio's cooperative budget. Under a `block_on` inside a tokio task, the
+            // budget is never refilled, so this could hang.
+            Self::Running(output) => unconstrained(output).await.ok(),
         }
     }
 }
@@ -153,8 +136,8 @@ impl<T> Drop for Running<T> {
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
-
-    use tokio::sync::oneshot;
+    use std::pin::pin;
+    use std::task::{Context, Poll, Wake};
 
     use super::*;
 
@@ -214,6 +197,38 @@ mod tests {
         assert_eq!(begun_here.join().await, None::<()>);
         assert_eq!(spawned.join().await, None::<()>);
         assert_eq!(in_same_batch.join().await, Some(7));
+    }
+
+    struct PanicsOnWake;
+
+    impl Wake for PanicsOnWake {
+        fn wake(self: Arc<Self>) {
+            panic!("a fault in a waker");
+        }
+    }
+
+    #[tokio::test]
+    async fn panic_in_callers_waker_does_not_stop_later_requests() {
+        let executor = Executor::new(Handle::current());
+        let joined = pin!(executor.spawn(async {}).join());
+        let waker = Arc::new(PanicsOnWake).into();
+        assert!(joined.poll(&mut Context::from_waker(&waker)).is_pending());
+        assert_eq!(executor.spawn(async { 7 }).join().await, Some(7));
+    }
+
+    struct PanicsOnDrop;
+
+    impl Drop for PanicsOnDrop {
+        fn drop(&mut self) {
+            panic!("a fault in a destructor");
+        }
+    }
+
+    #[tokio::test]
+    async fn panic_in_unread_output_does_not_stop_later_requests() {
+        let executor = Executor::new(Handle::current());
+        drop(executor.spawn(async { PanicsOnDrop }));
+        assert_eq!(executor.spawn(async { 7 }).join().await, Some(7));
     }
 
     #[test]
