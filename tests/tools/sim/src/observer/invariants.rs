@@ -70,23 +70,20 @@ impl Observer {
             let Some(lease) = &hold.lease else {
                 continue;
             };
-            // Reading an expired lease marks it as lost, so give its own timer one step to do that
-            // first.
-            if now < hold.valid_until || now > hold.valid_until + step {
-                let remaining = lease.remaining();
-                if !remaining.is_zero() {
-                    hold.valid_until = now + remaining;
-                } else if now < hold.valid_until {
-                    // The lease was lost before its deadline. The watcher task reports that.
-                    hold.valid_until = now;
-                } else {
-                    let text = format!(
-                        "hold {id} was over at {:?}, and its holder was not notified",
-                        hold.valid_until
-                    );
-                    hold.lease = None;
-                    self.violation(now, &text);
-                }
+            let remaining = lease.remaining();
+            if !remaining.is_zero() {
+                hold.valid_until = now + remaining;
+            } else if now < hold.valid_until {
+                // The lease was lost before its deadline. The watcher task reports that.
+                hold.valid_until = now;
+            } else if now > hold.valid_until + step {
+                // The lease's timer has had a whole step to report the loss.
+                let text = format!(
+                    "hold {id} was over at {:?}, and its holder was not notified",
+                    hold.valid_until
+                );
+                hold.lease = None;
+                self.violation(now, &text);
             }
         }
     }
