@@ -37,10 +37,11 @@ impl Grants {
         self.servers.values().flatten().all(|fences| fences.start < fence)
     }
 
-    /// Whether `fence` equals the highest vote, or is one above it.
+    /// Whether `fence` equals a vote, or is one above it. That need not be the highest vote, which
+    /// can come after a quorum has answered.
     fn lead_to(&self, fence: u64) -> bool {
-        let largest = self.servers.values().flatten().map(|fences| fences.start).max();
-        largest == Some(fence) || largest == Some(fence - 1)
+        let mut votes = self.servers.values().flatten().map(|fences| fences.start);
+        votes.any(|vote| vote == fence || vote + 1 == fence)
     }
 }
 

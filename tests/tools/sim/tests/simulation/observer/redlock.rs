@@ -63,6 +63,19 @@ async fn checker_identifies_holders_claim_by_fencing_token() {
 }
 
 #[tokio::test]
+async fn checker_ignores_higher_vote_that_comes_after_quorum() {
+    let record = |observer: &mut Observer, fence: u64| {
+        // A process dies before it can use its votes, and its successor finds the same counters.
+        vote(observer, 0, OLD, fence - 1, ms(1));
+        vote(observer, 1, OLD, fence - 1, ms(2));
+        vote(observer, 0, NEW, fence - 1, ms(22));
+        vote(observer, 1, NEW, fence - 1, ms(24));
+        vote(observer, 2, NEW, fence + 500, ms(30));
+    };
+    assert_eq!(violations(NEW, record).await, Vec::<String>::new());
+}
+
+#[tokio::test]
 async fn checker_rejects_fence_unknown_to_majority() {
     let guard = guard().await;
     let fence = guard.fence().get();
