@@ -26,6 +26,7 @@ const MODES: &[&[LockMode]] = &[
 ];
 const KINDS: &[&[Kind]] = &[
     &[Kind::Asks],
+    &[Kind::Once],
     &[Kind::Asks, Kind::Once],
     &[Kind::Asks, Kind::Grantee],
     &[Kind::Grantee, Kind::Grantee, Kind::Once],
@@ -110,11 +111,13 @@ impl Generator<'_> {
         let mut keys = self.keys.to_vec();
         self.random.shuffle(&mut keys);
         keys.truncate(pick(&mut self.random, &[1, 1, 1, 2, 3]));
-        let mode = pick(&mut self.random, self.modes);
-        let kind = match pick(&mut self.random, self.kinds) {
-            _ if keys.len() > 1 => Kind::Asks,
-            Kind::Once if mode != Exclusive => Kind::Asks,
-            kind => kind,
+        let kind = match keys.len() {
+            1 => pick(&mut self.random, self.kinds),
+            _ => Kind::Asks,
+        };
+        let mode = match kind {
+            Kind::Once => Exclusive,
+            Kind::Asks | Kind::Grantee => pick(&mut self.random, self.modes),
         };
         Call {
             keys,

@@ -18,7 +18,7 @@ use std::ops::Range;
 use self::steps::{Answer, Run, Step};
 use super::Fixture;
 
-const DEFAULT_SEEDS: Range<u64> = 0..40;
+const DEFAULT_SEEDS: Range<u64> = 0..100;
 
 /// The steps of one seed, each with its answer in memory.
 type Sequence = Vec<(Step, Answer)>;
