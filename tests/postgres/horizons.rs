@@ -33,8 +33,19 @@ async fn grant_of_release_is_visible_after_clock_was_set_back() {
     let (one, other) = (connect(&server.url()).await, connect(&server.url()).await);
     server.sql("INSERT INTO distributed_lock.horizon VALUES ('lock:a', 4000000000000000)");
     let (guard, next) = (hold(&one, "a").await, spawn(other.lock("a").wait(LONG).acquire()));
-    until_waiting(&one, "a", 1).await;
-    server.sql("SELECT setval('distributed_lock.fence', 1)");
+    let grantees = "SELECT count(*) FROM distributed_lock.waiter WHERE grant_terms IS NOT NULL";
+    lock_tests::eventually("a release can grant the lock", LONG, async || {
+        server.sql(grantees) == "1"
+    })
+    .await;
+    // Set the sequence back inside the release, because a request of the waiter would raise it again.
+    server.sql(
+        "CREATE FUNCTION set_back() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN PERFORM setval('distributed_lock.fence', 1); RETURN NULL; END $$;
+         CREATE TRIGGER set_back AFTER DELETE ON distributed_lock.holder EXECUTE FUNCTION set_back()",
+    );
+    // A waiter that does not find its row asks again, which would hide the fault from the last check.
+    server.sql("ALTER TABLE distributed_lock.holder ADD CHECK (fence >= 4000000000000000)");
     guard.release().await.unwrap();
     let _next = next.await.unwrap().unwrap();
     assert!(is_taken(&one, "a").await);
