@@ -10,6 +10,7 @@ use futures_util::future::{Either, select};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::ManagerContext;
+use crate::context::shutdown::ShutdownPhase;
 use crate::context::warnings::Warning;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
@@ -80,7 +81,7 @@ impl Candidate {
 /// Returns the output of `future`, or `None` as soon as a shutdown begins.
 pub(crate) async fn until_shutdown<F: Future>(context: &ManagerContext, future: F) -> Option<F::Output> {
     // `select!` would need tokio's budget, and `unconstrained` would also lift it for `future`.
-    match select(pin!(context.shutdown_started.cancelled()), pin!(future)).await {
+    match select(pin!(context.shutdown.reached(ShutdownPhase::Grace)), pin!(future)).await {
         Either::Left(_) => None,
         Either::Right((output, _)) => Some(output),
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::grant::Timing;
 use crate::backend::{AcquireRequest, Acquired, BackendError, BackendResult, REPLY_TIMEOUT};
 use crate::background::clock::BootInstant;
+use crate::context::shutdown::ShutdownPhase;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::release;
 use crate::options::Caller;
@@ -129,7 +130,7 @@ impl CircuitBreaker {
                 // If a shutdown drops the acquire, the backend releases whatever it locked.
                 let reply = tokio::select! {
                     biased;
-                    () = context.shutdown_started.cancelled() => return,
+                    () = context.shutdown.reached(ShutdownPhase::Grace) => return,
                     reply = context.backend.acquire(&claim, &request, REPLY_TIMEOUT) => reply,
                 };
                 if reply.is_ok() {

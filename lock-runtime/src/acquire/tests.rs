@@ -18,13 +18,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences, Notification, Refusal, Released};
+use crate::context::shutdown::ShutdownPhase;
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
 use crate::manager::ManagerInner;
 use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, active_leases, failed, lease, ms, unknown, unsent};
-use crate::options::{CallOptions, Caller, DEFAULT_TTL};
+use crate::options::{CallOptions, DEFAULT_TTL};
 
 /// Longer than every background retry.
 const LONG: Duration = Duration::from_secs(100);
@@ -412,7 +413,7 @@ async fn shutdown_releases_grant_of_unpolled_waiter() {
     let mut call = pin!(acquire(&manager, &options));
     assert!(call.as_mut().now_or_never().is_none());
     sleep(ms(1)).await;
-    crate::manager::shutdown(&manager, ms(50)).await;
+    crate::manager::shutdown::run(&manager, ms(50)).await;
     assert_eq!(
         backend.requests().last(),
         Some(&Request::Release(AfterRelease::Nothing))
@@ -502,7 +503,7 @@ async fn acquire_during_shutdown(manager: &Arc<ManagerInner>) -> Result<LeaseHan
     let options = waiting(LONG);
     let closing = async {
         sleep(ms(100)).await;
-        crate::manager::close_to(manager, Caller::Outside);
+        crate::manager::shutdown::enter(manager, ShutdownPhase::Grace);
     };
     let (outcome, ()) = tokio::join!(acquire(manager, &options), closing);
     outcome

@@ -1,15 +1,13 @@
 //! The state that all layers of a manager share: the backend, the defaults and the shutdown state.
 
 pub(crate) mod outage_log;
+pub(crate) mod shutdown;
 pub(crate) mod warnings;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
 use crate::backend::{Backend, Capabilities, Claim, REPLY_GRACE};
@@ -17,8 +15,9 @@ use crate::background::clock::BootInstant;
 use crate::background::fork::Process;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::outage_log::Outage;
+use crate::context::shutdown::{Shutdown, ShutdownPhase};
 use crate::context::warnings::Warnings;
-use crate::error::{LockError, LostReason};
+use crate::error::LockError;
 use crate::holder::{LongHold, OpenTie, StoredLock, permits_of, token_of};
 use crate::key::{Key, Keys, RESERVED_PREFIX};
 use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions, Role};
@@ -67,27 +66,7 @@ pub(crate) struct ManagerContext {
     logged_ties: Mutex<HashMap<String, BootInstant>>,
     /// The process that has the manager's threads and connections. Empty until the first starts.
     process: OnceLock<Process>,
-    /// Cancelled when a shutdown begins.
-    pub(crate) shutdown_started: CancellationToken,
-    /// True once a shutdown has refused a call of the application. A job or a tick may have spawned
-    /// that call, and then fails because of the shutdown.
-    has_refused_call: AtomicBool,
-    /// Counts the leases that are not yet lost or released, which a shutdown's grace period waits
-    /// for. Closed when a shutdown begins.
-    pub(crate) held_leases: TaskTracker,
-    /// Counts the jobs whose body has started and whose outcome is not stored yet. The grace period
-    /// waits for them too, because they would run again. Closed when a shutdown begins.
-    pub(crate) started_jobs: TaskTracker,
-    /// Cancelled after the grace period, once the bodies have had a moment to react to the loss of
-    /// their leases. Workers then drop the rest.
-    pub(crate) bodies_stopped: CancellationToken,
-    /// Counts everything that a shutdown waits for after its grace period: calls, leases,
-    /// compensations, requests and retries. Closed when the grace period ends.
-    pub(crate) tasks: TaskTracker,
-    /// True once a shutdown has no more time for compensations.
-    pub(crate) is_closed: AtomicBool,
-    /// Cancelled at the same time. Reading a token takes a mutex, so calls read `is_closed`.
-    pub(crate) closed: CancellationToken,
+    pub(crate) shutdown: Shutdown,
 }
 
 impl ManagerContext {
@@ -99,7 +78,7 @@ impl ManagerContext {
             wait_for_release: false,
             #[cfg(feature = "queue")]
             queue: crate::job_settings::JobSettings::default(),
-            tasks: capabilities.releases.tasks().clone(),
+            shutdown: Shutdown::new(capabilities.releases.tasks().clone()),
             capabilities,
             backend,
             namespace,
@@ -115,24 +94,12 @@ impl ManagerContext {
             guards: Mutex::default(),
             logged_ties: Mutex::default(),
             process: OnceLock::new(),
-            shutdown_started: CancellationToken::new(),
-            has_refused_call: AtomicBool::new(false),
-            held_leases: TaskTracker::new(),
-            started_jobs: TaskTracker::new(),
-            bodies_stopped: CancellationToken::new(),
-            is_closed: AtomicBool::new(false),
-            closed: CancellationToken::new(),
         }
     }
 
-    /// Returns true if a shutdown forbids new acquires by this kind of caller. Keep this cheap:
-    /// every lock call checks it several times.
+    /// Returns true if a shutdown forbids new acquires by this kind of caller.
     pub(crate) fn is_closed_to(&self, caller: Caller) -> bool {
-        match caller {
-            Caller::Outside => self.held_leases.is_closed(),
-            Caller::InBody => self.tasks.is_closed(),
-            Caller::Compensation => self.is_closed.load(Ordering::SeqCst),
-        }
+        self.shutdown.has_reached(ShutdownPhase::refusing(caller))
     }
 
     /// Call this when the manager starts a thread. A forked child cannot use it from then on.
@@ -144,16 +111,6 @@ impl ManagerContext {
     /// and nothing would answer a request or fire a timer.
     pub(crate) fn is_inherited(&self) -> bool {
         self.process.get().is_some_and(Process::is_inherited)
-    }
-
-    pub(crate) fn record_refused_call(&self) {
-        self.has_refused_call.store(true, Ordering::Release);
-    }
-
-    /// Returns true if a shutdown may be the cause of a run's error or panic, so that the run uses
-    /// no attempt. `lost` is why its lease was lost.
-    pub(crate) fn may_have_stopped_run(&self, lost: Option<LostReason>) -> bool {
-        lost == Some(LostReason::Shutdown) || self.has_refused_call.load(Ordering::Acquire)
     }
 
     /// Returns the longest time that a call may wait for one request and its retries.

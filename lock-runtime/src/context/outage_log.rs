@@ -84,7 +84,7 @@ impl ManagerContext {
         };
         let reason = shown_reason(reason, key, self.redact_keys);
         let key = key.map(|key| display(shown(key, self.redact_keys)));
-        let held_leases = self.held_leases.len();
+        let held_leases = self.shutdown.held_leases();
         let failing_leases = outage.failing(FailingOperation::Lease);
         let acquires = outage.failing(FailingOperation::Acquire);
         let lasted_ms = was_logged.then(|| millis(now.since(since)));
@@ -123,7 +123,7 @@ impl ManagerContext {
             since
         };
         let lasted_ms = millis(now.since(since));
-        let held_leases = self.held_leases.len();
+        let held_leases = self.shutdown.held_leases();
         // Log the recovery as a warning too, so that a log filter that shows the outage also shows
         // its end.
         telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend is available again"));

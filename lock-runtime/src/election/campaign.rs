@@ -64,7 +64,7 @@ impl LockRequest {
         }
         let candidate = Candidate::new(manager, keys, &options)?;
         if candidate.context().is_closed_to(Caller::Outside) {
-            candidate.context().record_refused_call();
+            candidate.context().shutdown.record_refused_call();
             let key = Some(candidate.key().clone());
             return Err(LockError::ShutDown { key });
         }

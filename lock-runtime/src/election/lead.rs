@@ -73,7 +73,7 @@ impl LockRequest {
         }
         // The surrounding run may fail because of this error, which must not cost it an attempt.
         if nesting::current().is_some() {
-            context.record_refused_call();
+            context.shutdown.record_refused_call();
         }
         Err(LockError::ShutDown { key: Some(key) })
     }

@@ -21,6 +21,7 @@ use self::commits::Commits;
 use self::watch::Activity;
 use crate::backend::BoxFuture;
 use crate::background::runtime::Elapsed;
+use crate::context::shutdown::ShutdownPhase;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
@@ -220,12 +221,12 @@ async fn interruption(lease: Lease) -> LockError {
     let context = &inner.context;
     // The other locks may have another manager, which knows nothing of this one's shutdown.
     let shutdown = async {
-        context.shutdown_started.cancelled().await;
+        context.shutdown.reached(ShutdownPhase::Grace).await;
         if nesting::caller(context) != Caller::Outside {
             pending::<()>().await;
         }
         if inner.options.role == Role::Call {
-            context.record_refused_call();
+            context.shutdown.record_refused_call();
         }
     };
     // A shutdown without grace also ends the lease, but a waiter must report the shutdown.

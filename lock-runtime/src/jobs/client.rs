@@ -16,6 +16,7 @@ use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::context::ManagerContext;
+use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
@@ -103,7 +104,7 @@ impl JobClient {
     ) {
         let retrying = self.retry_request(timeout, request);
         // Hold this token until the request has ended, so that a shutdown waits for the request.
-        let unfinished = self.context.tasks.token();
+        let unfinished = self.context.shutdown.task_token();
         let retrying = async move {
             read(retrying.await);
             drop(unfinished);
@@ -130,7 +131,7 @@ impl JobClient {
     }
 
     pub(super) fn error(&self, key: Option<Key>, failure: BackendError) -> LockError {
-        if self.context.shutdown_started.is_cancelled() {
+        if self.context.shutdown.has_reached(ShutdownPhase::Grace) {
             return LockError::ShutDown { key };
         }
         let reason = match failure.kind {

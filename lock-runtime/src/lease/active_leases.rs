@@ -89,7 +89,7 @@ impl ActiveLeases {
         begin: Begin,
         request: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
-        let request = self.context.tasks.track_future(request);
+        let request = self.context.shutdown.track(request);
         if self.context.capabilities.is_in_process {
             let mut request = boxed(request);
             match unconstrained(&mut request).now_or_never() {

@@ -175,7 +175,7 @@ impl LeaseHandle {
     /// Makes the shutdown of the lease's manager wait until this handle is dropped, also after its
     /// release.
     pub(crate) fn delay_shutdown(&mut self) {
-        self.shutdown = Some(self.inner().context.tasks.token());
+        self.shutdown = Some(self.inner().context.shutdown.task_token());
     }
 
     fn release_after(&mut self, end: HoldEnd, until: Until) -> Option<PendingRelease> {

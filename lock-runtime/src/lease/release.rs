@@ -223,7 +223,7 @@ fn start_with_result(
     let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
     // Count as a held lease, so that a shutdown allows its whole grace period for caching the
     // result.
-    let held = lease.context.held_leases.token();
+    let held = lease.context.shutdown.lease_token();
     let storing = Storing::begin(leases, lease);
     let keys = &lease.claim.keys;
     let owned_leases = Arc::clone(leases);

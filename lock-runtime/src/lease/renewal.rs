@@ -342,9 +342,9 @@ pub(super) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     let Some(first_release) = lease.first_release.clone() else {
         return;
     };
-    let tasks = &lease.context.tasks;
+    let shutdown = &lease.context.shutdown;
     let lease = Arc::clone(lease);
-    background.spawn(tasks.track_future(async move {
+    background.spawn(shutdown.track(async move {
         // If this release overtook the first one, that would report the lease as lost, or cache its
         // result after the lock is free.
         first_release.cancelled().await;

@@ -6,6 +6,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::backend::Released;
+use crate::context::shutdown::ShutdownPhase;
 use crate::hold::body::run;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::releases_in_flight::ReleasesInFlight;
@@ -114,7 +115,7 @@ async fn debug_output_shows_fencing_token_and_state() {
 #[tokio::test]
 async fn body_that_ends_after_grace_is_lost_before_shutdown_reaches_its_lease() {
     let locks = crate::LockManager::in_memory();
-    let body = async { crate::manager::close_to(&locks.0, crate::options::Caller::InBody) };
+    let body = async { crate::manager::shutdown::enter(&locks.0, ShutdownPhase::Stopping) };
     let error = locks.lock("a").run(body).await.unwrap_err();
     assert_eq!(error.lost_reason(), Some(crate::LostReason::Shutdown));
 }

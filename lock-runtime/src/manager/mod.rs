@@ -5,6 +5,7 @@ mod cached_result;
 pub(crate) mod holder_stream;
 #[cfg(test)]
 pub(crate) mod mock_backend;
+pub(crate) mod shutdown;
 pub(crate) mod thread_default;
 
 use std::borrow::Cow;
@@ -13,14 +14,12 @@ use std::fmt;
 use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::poll_immediate;
 use tokio::runtime::{self, Handle};
 use tokio::task::unconstrained;
-use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
 use crate::acquire::{Acquirer, Acquisition};
@@ -30,20 +29,19 @@ use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::warnings::FunctionWarning;
 use crate::context::{ManagerContext, default_owner};
-use crate::error::{LockError, LostReason, Private, Reentry};
+use crate::error::{LockError, Private, Reentry};
 use crate::fence::Fence;
 use crate::hold::ambient;
 use crate::hold::nesting::{self, SurroundingLease};
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
-use crate::lease::release::Until;
 use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
 use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions, Role};
 use crate::sync::Mutex;
 use crate::telemetry;
-use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
+use crate::telemetry::metrics::AcquireMetrics;
 
 /// An acquire in progress. Dropping it releases its locks in the background.
 type PendingAcquire<'a> = BoxFuture<'a, Result<LeaseHandle, LockError>>;
@@ -319,7 +317,7 @@ impl LockManager {
     ///
     /// If it is cancelled, the manager stays closed. Call it again to finish.
     pub async fn shutdown(&self, grace: Duration) {
-        unconstrained(shutdown(&self.0, grace)).await;
+        unconstrained(shutdown::run(&self.0, grace)).await;
     }
 
     /// Acquires a lock, or joins the enclosing body's lease if the call is re-entrant. The future
@@ -476,7 +474,7 @@ impl ManagerInner {
             }
             Err(error) => {
                 if matches!(error, LockError::ShutDown { .. }) && options.lease.role == Role::Call {
-                    self.context.record_refused_call();
+                    self.context.shutdown.record_refused_call();
                 }
                 metrics.finish(Err(error));
                 telemetry::conflict(error, self.context.redact_keys);
@@ -552,103 +550,5 @@ async fn acquire_after(
     match early {
         Some(acquisition) => Ok(acquisition),
         None => acquire.await,
-    }
-}
-
-/// How long a shutdown waits for a body to be dropped after its lease is lost. Then the lock is
-/// released anyway. With `on_lost = "abort"`, a body is dropped at its next poll.
-const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a shutdown waits for releases and compensations after its grace period. This must stay
-/// below the documented 5 s. Any remaining locks expire with their ttl.
-const CLEANUP_TIMEOUT: Duration = Duration::from_millis(4_500);
-/// How much of that time the leases of compensations get. The rest is for their releases.
-const COMPENSATION_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a shutdown waits for timed-out acquires, which may still create a lock on the server.
-/// The shutdown then sends one last release for each.
-const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
-
-pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
-    if manager.context.is_inherited() {
-        return;
-    }
-    // Refuse only calls from outside a locked body. A running body may need more locks to finish.
-    close_to(manager, Caller::Outside);
-    let work = wait_and_release(Arc::clone(manager), grace);
-    match manager.background.get() {
-        // Wait on the background runtime, because the caller's clock may be paused, which would
-        // make the timeouts fire at once.
-        Some(acquirer) => {
-            if let Err(error) = acquirer.background().spawn(work).await {
-                // The task was cancelled because a concurrent `shutdown` call stopped the
-                // background thread. That call has already released the locks.
-                tracing::debug!(%error, "a concurrent `shutdown` call has already shut down the manager");
-            }
-        }
-        // The manager was never used. Skip `work`, whose timers need a tokio runtime.
-        None if manager.acquirers().is_empty() => {
-            close_to(manager, Caller::InBody);
-            close_to(manager, Caller::Compensation);
-        }
-        None => work.await,
-    }
-    for acquirer in manager.acquirers() {
-        acquirer.active_leases.stop();
-    }
-}
-
-/// Makes new and waiting calls of the kind `caller` fail with `ShutDown`. A shutdown calls this
-/// for each kind in turn.
-pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
-    let context = &manager.context;
-    match caller {
-        // Close the tracker first, so that a woken task sees that the manager is closed.
-        Caller::Outside => {
-            context.held_leases.close();
-            context.started_jobs.close();
-            context.shutdown_started.cancel();
-        }
-        Caller::InBody => drop(context.tasks.close()),
-        Caller::Compensation => {
-            context.is_closed.store(true, Ordering::SeqCst);
-            context.closed.cancel();
-        }
-    }
-    for acquirer in manager.acquirers() {
-        acquirer.end_closed_calls();
-    }
-}
-
-async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
-    let context = &manager.context;
-    let all_finished = async {
-        // Jobs first, because they may still acquire leases.
-        context.started_jobs.wait().await;
-        context.held_leases.wait().await;
-    };
-    // Ignore the timeouts, because each step cleans up what the previous step left unfinished.
-    let _ = timeout(grace, all_finished).await;
-    let began = Instant::now();
-    stop_bodies(&manager, Caller::InBody, BODY_DROP_TIMEOUT).await;
-    let _ = timeout_at(began + LAST_DELETION_AFTER, context.tasks.wait()).await;
-    context.capabilities.releases.last_call();
-    let _ = timeout_at(began + COMPENSATION_TIMEOUT, context.tasks.wait()).await;
-    stop_bodies(&manager, Caller::Compensation, BODY_DROP_TIMEOUT / 2).await;
-    let _ = timeout_at(began + CLEANUP_TIMEOUT, context.tasks.wait()).await;
-}
-
-/// Ends the leases whose bodies count as `caller`. Releases those that are not dropped in `time`.
-async fn stop_bodies(manager: &ManagerInner, caller: Caller, time: Duration) {
-    close_to(manager, caller);
-    let is_over = |lease: &Arc<LeaseInner>| lease.options.body <= caller;
-    for lease in manager.leases().filter(is_over) {
-        lease.mark_lost(LostReason::Shutdown);
-    }
-    let _ = timeout(time, manager.context.tasks.wait()).await;
-    manager.context.bodies_stopped.cancel();
-    for acquirer in manager.acquirers() {
-        let leases = &acquirer.active_leases;
-        for lease in leases.all().into_iter().filter(is_over) {
-            drop(leases.release(&lease, HoldEnd::Cancelled, Until::Answered));
-        }
     }
 }

@@ -185,7 +185,7 @@ impl Replica {
         match progress {
             Progress::Succeeded => self.recorder.record_success(attempt.tick_ms, hold).await,
             // This includes a start that has got no reply, which may still have been recorded.
-            _ if context.may_have_stopped_run(lost) => {
+            _ if context.shutdown.may_have_stopped_run(lost) => {
                 let error = match progress {
                     Progress::Failed(error) => Some(error),
                     _ => None,

@@ -211,7 +211,7 @@ impl<'a> AcquireCall<'a> {
             is_woken: false,
             changed: Arc::clone(&self.changed),
             cancels_request: None,
-            _delays_shutdown: context.tasks.token(),
+            _delays_shutdown: context.shutdown.task_token(),
         });
         self.own_releases = OwnReleases::of(&self.acquirer.active_leases, self.keys);
         self.id = self.acquirer.queues.with(|queues| queues.insert(waiter));

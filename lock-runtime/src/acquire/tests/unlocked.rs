@@ -110,7 +110,7 @@ async fn open_breaker_gives_backend_no_time() {
     for options in policies() {
         assert_eq!(optional(&manager, options).await, (Outcome::Unlocked, Duration::ZERO));
     }
-    crate::manager::close_to(&manager, Caller::Outside);
+    crate::manager::shutdown::enter(&manager, ShutdownPhase::Grace);
     assert_eq!(optional(&manager, CallOptions::retry()).await.0, Outcome::Error);
 }
 
@@ -119,7 +119,7 @@ async fn shutdown_during_outage_is_error() {
     let manager = always(AT_ONCE, unsent);
     let shutdown = async {
         sleep(ms(1_000)).await;
-        crate::manager::close_to(&manager, Caller::Outside);
+        crate::manager::shutdown::enter(&manager, ShutdownPhase::Grace);
     };
     let (outcome, ()) = tokio::join!(optional(&manager, CallOptions::retry()), shutdown);
     assert_eq!(outcome, (Outcome::Error, ms(1_000)));

@@ -312,7 +312,7 @@ impl Admission {
 
     /// Returns true if the end of a grace period may have stopped the body.
     pub(super) fn was_shut_down(&self) -> bool {
-        self.manager.0.context.may_have_stopped_run(self.loss())
+        self.manager.0.context.shutdown.may_have_stopped_run(self.loss())
     }
 
     pub(super) fn was_interrupted(&self) -> bool {

@@ -14,6 +14,7 @@ use super::admission::{Admission, with_jitter};
 use super::report::Recorder;
 use super::telemetry;
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
+use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::error_text::{panic_message, storable};
 use crate::hold::ambient::Ambient;
@@ -114,7 +115,10 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, admission: Arc<Admissio
         }
     };
     // The job returns to the queue then, and its next run must not overlap this one.
-    manager.closed.run_until_cancelled(work.instrument(span.clone())).await;
+    manager
+        .shutdown
+        .run_until(ShutdownPhase::Closed, work.instrument(span.clone()))
+        .await;
 }
 
 async fn run_function(context: &WorkerContext, admission: &Arc<Admission>, payload: Payload) -> JobResult {

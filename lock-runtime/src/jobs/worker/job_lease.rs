@@ -17,6 +17,7 @@ use crate::backend::jobs::{JobResult, LeasedJob, SettleReply, Settlement, retry_
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult};
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
+use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::jobs::client::JobClient;
 use crate::jobs::failure_reason::FailureReason;
@@ -68,7 +69,7 @@ impl JobLeases {
     /// The task runs on the background thread, so it keeps working if a body blocks the worker's
     /// runtime.
     pub(super) fn new(client: JobClient, lease: Duration) -> (Arc<Self>, AbortOnDropHandle<()>) {
-        let closed = client.context.closed.clone();
+        let closed = client.context.shutdown.signal(ShutdownPhase::Closed);
         let leases = Arc::new_cyclic(|leases| Self {
             _settle_when_closed: AbortOnDropHandle::new(
                 client
@@ -226,7 +227,7 @@ impl JobLease {
             requested,
             held,
             settled: AtomicBool::new(false),
-            _unfinished: leases.client.context.tasks.token(),
+            _unfinished: leases.client.context.shutdown.task_token(),
         }
     }
 
@@ -280,8 +281,8 @@ impl JobLease {
 
     /// Makes a shutdown's grace period wait until this job's result is stored.
     pub(super) fn count_as_started(&self) {
-        let started_jobs = &self.leases.client.context.started_jobs;
-        self.held.started.get_or_init(|| started_jobs.token());
+        let shutdown = &self.leases.client.context.shutdown;
+        self.held.started.get_or_init(|| shutdown.job_token());
     }
 
     pub(super) fn has_succeeded(&self) -> bool {

@@ -41,6 +41,7 @@ use tokio::sync::watch;
 use self::execute::WorkerContext;
 use self::poll::Settings;
 use self::report::{Recorder, Report};
+use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::jobs::client::JobClient;
 use crate::jobs::declare::arguments::Unreadable;
@@ -342,7 +343,7 @@ impl Worker {
         // The future is often spawned and never awaited. No error of a worker has a key to redact.
         let log = |error: &LockError| crate::telemetry::stopped("a job worker", error, false);
         let (functions, client) = self.prepare().inspect_err(log)?;
-        if self.manager.0.context.shutdown_started.is_cancelled() {
+        if self.manager.0.context.shutdown.has_reached(ShutdownPhase::Grace) {
             return Err(LockError::ShutDown { key: None });
         }
         let context = Arc::new(WorkerContext {

@@ -25,6 +25,7 @@ use crate::backend::{BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
+use crate::context::shutdown::ShutdownPhase;
 use crate::jobs::client::{CALLER_TIMEOUT, JobClient};
 use crate::options::STANDBY_INTERVAL;
 
@@ -67,7 +68,7 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     let mut poller = Poller::new(&leases, &context, &slots, &settings);
     let own_channel = leases.client.store.channel_of(poller.worker_id);
     let mut own = manager.backend.subscribe(SubscribeTo::Jobs(&own_channel));
-    let stopped = manager.shutdown_started.child_token();
+    let stopped = manager.shutdown.signal(ShutdownPhase::Grace);
     let signed_off = poller.sign_off_when(stopped.clone());
     let stopped = stopped.drop_guard();
     // Wait for the subscription before the first poll. Otherwise the worker could miss the
@@ -83,7 +84,7 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
         tokio::select! {
             biased;
             _ = stop.as_mut() => break,
-            () = manager.shutdown_started.cancelled() => break,
+            () = manager.shutdown.reached(ShutdownPhase::Grace) => break,
             Some(admissions) = poller.next_reply() => {
                 tasks.retain(|(_, task)| !task.is_finished());
                 for admission in admissions.into_iter().map(Arc::new) {
@@ -113,7 +114,7 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     let discard_polls = async { while poller.next_reply().await.is_some() {} };
     let finish_jobs = async {
         let finished = timeout(settings.grace, join_all(&mut running));
-        if manager.bodies_stopped.run_until_cancelled(finished).await != Some(Ok(())) {
+        if manager.shutdown.run_until(ShutdownPhase::Cleanup, finished).await != Some(Ok(())) {
             stop_jobs(&mut running, tasks).await;
         }
     };
@@ -247,7 +248,7 @@ impl<'a> Poller<'a> {
         let client = self.leases.client.clone();
         let requests = self.requests.clone();
         let id = self.worker_id;
-        let unfinished = client.context.tasks.token();
+        let unfinished = client.context.shutdown.task_token();
         self.leases.client.background.spawn(async move {
             stopped.cancelled().await;
             requests.close();
@@ -439,7 +440,7 @@ async fn lease_jobs(
     let owner = Arc::clone(leases);
     let sent = leases.client.background.clock.now();
     // A shutdown must wait for the reply, so that its jobs are returned.
-    let unfinished = (leases.client.context.tasks.token(), in_flight);
+    let unfinished = (leases.client.context.shutdown.task_token(), in_flight);
     let reply = leases.client.request_with(
         CALLER_TIMEOUT,
         move |store, timeout| store.lease(&request, timeout),

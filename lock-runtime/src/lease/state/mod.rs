@@ -153,11 +153,11 @@ impl LeaseInner {
             loss_noticed_at: None,
             ties: 0,
             while_held: Some(WhileHeld {
-                _grace: context.held_leases.token(),
+                _grace: context.shutdown.lease_token(),
                 shield: None,
                 alarm: None,
             }),
-            unreleased: Some(context.tasks.token()),
+            unreleased: Some(context.shutdown.task_token()),
         };
         Self {
             claim: grant.claim,
@@ -350,7 +350,7 @@ impl LeaseInner {
     }
 
     /// Tells a shutdown that it no longer needs to wait for this lease. Call this only after the
-    /// release has been added to `context.tasks`. Otherwise the shutdown could see neither the
+    /// release is tracked as one of its tasks. Otherwise the shutdown could see neither the
     /// lease nor its release, and stop the background thread too early.
     pub(crate) fn release_started(&self) {
         let mut state = self.state.lock();

@@ -94,7 +94,7 @@ impl LeaseInner {
         };
         let late = now.since(due);
         if late > self.options.ttl / 10 && self.context.late_renewals.lock().is_due(now) {
-            let held = self.context.held_leases.len();
+            let held = self.context.shutdown.held_leases();
             self.telemetry.renewal_late(self.key(), late, held);
         }
         true

@@ -38,7 +38,7 @@ fn lease(options: &CallOptions) -> LeaseInner {
 
 /// The number of leases that a shutdown gives a grace period, and the number of unreleased leases.
 fn counts(context: &ManagerContext) -> (usize, usize) {
-    (context.held_leases.len(), context.tasks.len())
+    (context.shutdown.held_leases(), context.shutdown.tasks())
 }
 
 fn now() -> BootInstant {

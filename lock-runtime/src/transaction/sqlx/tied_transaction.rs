@@ -266,7 +266,11 @@ impl TiedTransaction {
         owners.merge(CommitOwners::here());
         let running = owners.begin_commit();
         // The shutdown of any of the call's managers waits, also of one whose lease is not tied.
-        let shutdowns: Vec<_> = tie.lease.inners().map(|lease| lease.context.tasks.token()).collect();
+        let shutdowns: Vec<_> = tie
+            .lease
+            .inners()
+            .map(|lease| lease.context.shutdown.task_token())
+            .collect();
         let (reply, outcome) = oneshot::channel();
         let commit = async move {
             let outcome = execute(&mut transaction, last + "; COMMIT AND CHAIN").await;
