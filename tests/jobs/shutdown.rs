@@ -1,12 +1,12 @@
 //! `shutdown` alone stops a worker. When it returns, each job has its outcome or is back in the
-//! queue, because the process may then exit.
+//! queue, because the process may then exit. An operation on the queue is refused, or has its reply.
 
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use lock_runtime::jobs::{JobState, Ticket};
-use lock_runtime::{LockManager, distributed_lock};
+use futures_util::future::{join_all, join4, poll_immediate};
+use lock_runtime::jobs::{Cancellation, JobState, Ticket};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::common::LONG;
 use lock_tests::{Backend, Fixture, TIMEOUT, Topology, eventually_blocking, on_each_server, poll_until, spawn, within};
 use tokio::time::sleep;
@@ -34,6 +34,11 @@ async fn compensates_forever(#[state] shop: &Shop, order: u64) -> Result<(), Sho
 async fn blocks(#[state] shop: &Shop, order: u64) -> Result<(), ShopError> {
     shop.perform(order, "blocks", &Action::Succeed).await?;
     tokio::task::block_in_place(|| eventually_blocking("the test ends", TIMEOUT, || shop.runs("the end") > 0));
+    Ok(())
+}
+
+#[distributed_lock(key = "direct", on_conflict = "queue", manager = locks)]
+async fn direct(#[state] locks: &LockManager) -> Result<(), LockError> {
     Ok(())
 }
 
@@ -180,4 +185,92 @@ async fn jobs_that_end_just_within_grace_have_their_outcomes(backend: Backend) {
 #[tokio::test]
 async fn outcomes_get_the_rest_of_the_grace(backend: Backend) {
     end_jobs_in_outage(backend, LONG, LONG, ms(6_000)).await;
+}
+
+#[tokio::test]
+async fn operations_on_their_way_get_their_replies_and_later_ones_change_nothing() {
+    on_all_backends(async |fixture| {
+        let (other, shop) = (fixture.another_manager(), Shop::new(fixture.another_manager()));
+        other.queue().enqueue(fails_after_gate(&shop, 1)).await.unwrap();
+        shop.open_gate(1);
+        let report = shop.worker(other).run_until_idle().await.unwrap();
+        assert_eq!(report.failures().len(), 1);
+        let unwanted = other.queue().enqueue(continues(&shop, 2)).await.unwrap();
+
+        let locks = fixture.manager();
+        let shop = Shop::new(locks);
+        let queue = locks.queue();
+        let operations = join4(
+            queue.enqueue(continues(&shop, 3)),
+            queue.cancel(unwanted),
+            queue.retry_all(),
+            queue.counts(),
+        );
+        let shutdown = promptly("the shutdown", locks.shutdown(Duration::ZERO));
+        let ((enqueued, cancelled, retried, counted), ()) = tokio::join!(biased; operations, shutdown);
+        let enqueued = enqueued.unwrap();
+        assert_eq!(cancelled.unwrap(), Cancellation::Cancelled);
+        assert_eq!(retried.unwrap(), 1);
+        counted.unwrap();
+
+        let errors = [
+            queue.enqueue(continues(&shop, 4)).await.unwrap_err(),
+            direct(locks).await.unwrap_err(),
+            queue.cancel(enqueued).await.unwrap_err(),
+            queue.purge(Duration::ZERO).await.unwrap_err(),
+        ];
+        for error in errors {
+            assert!(matches!(error, LockError::ShutDown { .. }), "{error:?}");
+        }
+        assert_eq!(counts(other).await, [2, 0, 0, 0], "{}", fixture.name());
+    })
+    .await;
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn enqueue_without_reply_is_unavailable_in_shutdown(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), ms(1)).await;
+    let locks = fixture.builder().outage_timeout(ms(100)).connect().await.unwrap();
+    let shop = Shop::new(&locks);
+    fixture.proxies()[0].swallow_replies(true);
+    let mut enqueue = locks.queue().enqueue(continues(&shop, 1));
+    assert!(poll_immediate(&mut enqueue).await.is_none());
+    within(TIMEOUT, "the shutdown", locks.shutdown(Duration::ZERO)).await;
+    let error = enqueue.await.unwrap_err();
+    assert!(matches!(error, LockError::Unavailable { .. }), "{error:?}");
+}
+
+/// Otherwise a steady stream of operations would make each shutdown take its 5 s.
+#[tokio::test(start_paused = true)]
+async fn queue_is_open_to_all_during_grace_and_then_to_compensations() {
+    #[distributed_lock(key = "endless", compensate = follow_up(shop), manager = shop)]
+    async fn endless(shop: &Shop) -> Result<Ticket, LockError> {
+        std::future::pending().await
+    }
+    async fn follow_up(shop: &Shop) -> Result<Ticket, LockError> {
+        sleep(ms(1_000)).await;
+        shop.as_ref().queue().enqueue(continues(shop, 1)).await
+    }
+    let locks = LockManager::in_memory();
+    let shop = Shop::new(&locks);
+    let enqueue_after = async |delay| {
+        sleep(delay).await;
+        locks.queue().enqueue(continues(&shop, 2)).await
+    };
+    let (compensated, (), in_grace, after_grace) = tokio::join!(
+        endless(&shop),
+        async {
+            sleep(ms(100)).await;
+            locks.shutdown(ms(200)).await;
+        },
+        enqueue_after(ms(200)),
+        enqueue_after(ms(400)),
+    );
+    compensated.unwrap();
+    in_grace.unwrap();
+    assert!(
+        matches!(after_grace, Err(LockError::ShutDown { .. })),
+        "{after_grace:?}"
+    );
 }

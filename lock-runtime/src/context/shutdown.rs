@@ -7,13 +7,13 @@
 //! Grace       Refuses calls from outside a body. No job or tick starts, and leaders stop.
 //!    │ no started job and no held lease is left, or `grace` is over
 //!    ▼
-//! Stopping    Also refuses calls in a body. The leases of bodies are lost.
+//! Stopping    Also refuses calls in a body, and operations on the queue. Bodies lose their leases.
 //!    │ no task is left, or `BODY_DROP_TIMEOUT` is over
 //!    ▼
 //! Cleanup     Releases the leases of bodies that were not dropped. Workers drop their jobs.
 //!    │ no task is left, or `COMPENSATION_TIMEOUT` is over
 //!    ▼
-//! Closed      Refuses everything. The leases of compensations are lost, and jobs are handed back.
+//! Closed      Also refuses compensations, which lose their leases. Jobs are handed back.
 //!    │ no task is left, or `CLEANUP_TIMEOUT` is over
 //!    ▼
 //! the background thread stops, and `shutdown` returns

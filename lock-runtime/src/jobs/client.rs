@@ -16,7 +16,6 @@ use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::context::ManagerContext;
-use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
@@ -64,10 +63,14 @@ impl JobClient {
         self.request_with(CALLER_TIMEOUT, request, |reply| reply).await
     }
 
-    /// Like [`request`](Self::request), but also limited by the manager's `outage_timeout`.
+    /// Like [`request`](Self::request), within [`call_timeout`](Self::call_timeout).
     pub(super) async fn request_for_call<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> BackendResult<T> {
-        let timeout = CALLER_TIMEOUT.min(self.context.request_limit());
-        self.request_with(timeout, request, |reply| reply).await
+        self.request_with(self.call_timeout(), request, |reply| reply).await
+    }
+
+    /// Returns [`CALLER_TIMEOUT`], limited by the manager's `outage_timeout`.
+    pub(super) fn call_timeout(&self) -> Duration {
+        CALLER_TIMEOUT.min(self.context.request_limit())
     }
 
     /// Like [`request`](Self::request), with a `timeout`. `read` converts the reply in a background
@@ -130,10 +133,8 @@ impl JobClient {
         }
     }
 
+    /// Never returns `ShutDown`, because the request may have been applied.
     pub(super) fn error(&self, key: Option<Key>, failure: BackendError) -> LockError {
-        if self.context.shutdown.has_reached(ShutdownPhase::Grace) {
-            return LockError::ShutDown { key };
-        }
         let reason = match failure.kind {
             BackendErrorKind::WrongType => format!(
                 "a Redis key of the job queue (`{}:…`) has the wrong type; check whether another program writes keys \

@@ -9,6 +9,7 @@ mod declare;
 mod enqueue;
 mod failure_reason;
 mod inspect;
+mod operation;
 mod ticket;
 mod waiting_slots;
 mod worker;

@@ -16,9 +16,11 @@ use crate::backend::jobs::{DueTime, EnqueueReply, NewJob};
 use crate::context::ManagerContext;
 use crate::context::warnings::Warning;
 use crate::error::LockError;
+use crate::hold::nesting;
 use crate::jobs::client::JobClient;
 use crate::jobs::declare::arguments::Stored;
 use crate::jobs::declare::payload::Payload;
+use crate::jobs::operation::Operation;
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::manager::{LockManager, Precondition};
@@ -42,6 +44,10 @@ pub(crate) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
         match reply.await {
             Ok(false) => Ok(()),
             Ok(true) => Err(LockError::conflict(key)),
+            // A shutdown does not wait for this check, which changes nothing.
+            Err(_) if client.context.is_closed_to(nesting::caller(&client.context)) => {
+                Err(LockError::ShutDown { key: Some(key) })
+            }
             Err(failure) => Err(client.error(Some(key), failure)),
         }
     }))
@@ -68,6 +74,7 @@ pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Opti
         due.check(&key, &job)?;
         job.due = due.into();
     }
+    let operation = Operation::begin(client.clone(), Some(&key))?;
     let ticket = Ticket(job.id);
     let mut pending = PendingEnqueue {
         client: &client,
@@ -78,7 +85,7 @@ pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Opti
     };
     let copies = Arc::new(AtomicU32::new(0));
     let sent = Arc::clone(&copies);
-    let request = client.request_for_call(move |store, timeout| {
+    let request = operation.request_within(client.call_timeout(), move |store, timeout| {
         sent.fetch_add(1, Ordering::Relaxed);
         store.enqueue(&job, timeout)
     });

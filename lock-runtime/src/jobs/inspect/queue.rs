@@ -20,6 +20,7 @@ use crate::jobs::enqueue::captured_call::capture;
 use crate::jobs::enqueue::future::Enqueue;
 use crate::jobs::enqueue::request::enqueue;
 use crate::jobs::failure_reason::FailureReason;
+use crate::jobs::operation::Operation;
 use crate::jobs::ticket::Ticket;
 use crate::jobs::waiting_slots;
 use crate::manager::LockManager;
@@ -43,7 +44,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// - [`LockError::Unavailable`], after at most 5 s, if the backend does not reply;
 /// - [`LockError::Unsupported`], if the backend has no job queue;
-/// - [`LockError::ShutDown`], if the manager is shut down.
+/// - [`LockError::ShutDown`], once the grace period of a [shutdown](LockManager::shutdown) is over.
+///   Nothing was changed then. An operation that has begun gets its reply, or `Unavailable`.
 ///
 /// ```
 /// # use lock_runtime::jobs::JobState;
@@ -382,7 +384,9 @@ impl Queue {
     }
 
     async fn sweep_dead(&self, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
-        self.sweep_dead_at(self.timed_counts().await?.now, action, age).await
+        let operation = self.begin()?;
+        let counts = operation.clone().request(|store, timeout| store.count(timeout)).await?;
+        sweep(operation, counts.now, action, age).await
     }
 
     /// Returns the number of jobs in each state, and the current time on the server's clock.
@@ -392,22 +396,9 @@ impl Queue {
 
     /// Applies `action` to the dead letters that died at least `age` before `now`, and returns
     /// their number. `now` is in Unix milliseconds on the server's clock.
+    #[cfg(feature = "__admin")]
     pub(crate) async fn sweep_dead_at(&self, now: u64, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
-        // Fix the cutoff before the loop. Otherwise, if `action` retries jobs, a job that dies
-        // again during the sweep would be retried a second time.
-        let Some(until) = now.checked_sub(millis(age)) else {
-            return Ok(0);
-        };
-        let mut all = 0;
-        loop {
-            let swept = self
-                .request(move |store, timeout| store.sweep_dead(until, DEAD_JOBS_PER_REQUEST, action, timeout))
-                .await?;
-            if swept == 0 {
-                return Ok(all);
-            }
-            all += swept;
-        }
+        sweep(self.begin()?, now, action, age).await
     }
 
     async fn find(&self, ticket: Ticket) -> Result<FindReply, LockError> {
@@ -415,11 +406,31 @@ impl Queue {
     }
 
     pub(crate) async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {
-        let client = JobClient::new(&self.manager, None)?;
-        client
-            .request(request)
-            .await
-            .map_err(|failure| client.error(None, failure))
+        self.begin()?.request(request).await
+    }
+
+    fn begin(&self) -> Result<Operation, LockError> {
+        Operation::begin(JobClient::new(&self.manager, None)?, None)
+    }
+}
+
+/// Applies `action` to the dead letters that had the given `age` at the server's time `now`.
+async fn sweep(operation: Operation, now: u64, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
+    // Fix the cutoff before the loop. Otherwise, if `action` retries jobs, a job that dies
+    // again during the sweep would be retried a second time.
+    let Some(until) = now.checked_sub(millis(age)) else {
+        return Ok(0);
+    };
+    let mut all = 0;
+    loop {
+        let swept = operation
+            .clone()
+            .request(move |store, timeout| store.sweep_dead(until, DEAD_JOBS_PER_REQUEST, action, timeout))
+            .await?;
+        if swept == 0 {
+            return Ok(all);
+        }
+        all += swept;
     }
 }
 
