@@ -1,10 +1,11 @@
 //! `shutdown` rejects new calls, gives running bodies a grace period, and then releases every lock.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, LONG, can_acquire, current_lease, held, ms, runtime, soon};
-use lock_tests::{Fixture, each_backend, eventually, spawn};
+use lock_tests::{Fixture, each_backend, eventually, poll_until, spawn, until_waited_for};
 use tokio::time::Instant;
 
 use crate::support::errors_under_every_policy;
@@ -380,4 +381,49 @@ async fn calls_after_shutdown_fail_under_every_policy() {
         assert!(!held(fixture.another_manager(), "job").await);
     })
     .await;
+}
+
+#[distributed_lock(key = "order", manager = locks)]
+#[distributed_lock(key = "stock", on_conflict = "retry", manager = locks)]
+async fn stacked(locks: &LockManager) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn nested_calls_without_body_are_refused_when_grace_period_ends() {
+    each_backend(async |fixture| {
+        let (locks, other) = (fixture.manager(), fixture.another_manager());
+        let _stock = other.lock("stock").acquire().await.unwrap();
+        let outer = locks.lock("outer").continue_when_lost().run(async {
+            let waited = stacked(locks).await;
+            current_lease().lost().await;
+            let reentrant = || locks.lock("outer").reentrant();
+            let reentered = reentrant().run(async {}).await;
+            let guard = reentrant().acquire().await;
+            [waited, reentered, guard.map(drop)]
+        });
+        let shutdown = async {
+            until_waited_for(other, "stock").await;
+            locks.shutdown(ms(20)).await;
+        };
+        for outcome in tokio::join!(outer, shutdown).0.unwrap() {
+            assert_shut_down(&outcome.unwrap_err());
+        }
+    })
+    .await;
+}
+
+/// It has its lock, and still waits to hear whether earlier jobs come first.
+#[tokio::test(start_paused = true)]
+async fn call_that_loses_its_lock_to_shutdown_just_before_its_body_is_refused() {
+    #[distributed_lock(key = "queued", on_conflict = "queue", manager = locks)]
+    async fn queued(#[state] locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let locks = LockManager::in_memory();
+    let mut call = pin!(queued(&locks));
+    poll_until(&mut call, async {}).await;
+    assert!(held(&locks, "queued").await);
+    locks.shutdown(Duration::ZERO).await;
+    assert_shut_down(&call.await.unwrap_err());
 }

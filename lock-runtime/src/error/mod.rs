@@ -270,6 +270,10 @@ pub enum LockError {
     /// The manager is shut down or is shutting down. During a shutdown, bodies that are already
     /// running can still acquire more locks. Let a server finish its requests before you call
     /// `shutdown`.
+    ///
+    /// A call that gets this error has not begun its body, and an operation on the queue has
+    /// changed nothing. Only [`lead`](crate::LockRequest::lead) also returns it for work that it
+    /// has dropped.
     #[error("the request{} was refused because the lock manager is shut down", for_key(.key.as_ref()))]
     #[non_exhaustive]
     ShutDown {

@@ -28,7 +28,7 @@ use tokio::task::unconstrained;
 use super::commits::Count;
 use super::compensation::Compensation;
 use super::watch::Activity;
-use super::{Hold, Stage, ambient};
+use super::{Hold, Stage, ambient, interruption};
 use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
@@ -106,7 +106,8 @@ impl Body {
     pub(crate) fn begin(mut hold: Hold, options: &CallOptions) -> Result<Self, LockError> {
         debug_assert!(matches!(hold.stage, Stage::Acquiring), "a call has only one body");
         if let Some(loss) = Loss::find(&hold) {
-            return Err(loss.error(&hold));
+            let lease = hold.handles[loss.index].inner();
+            return Err(interruption::lost_before_body(lease, lease.lost_key(), loss.reason));
         }
         let on_lost = options.on_lost;
         let shield = ambient::shield();

@@ -6,10 +6,11 @@ pub(crate) mod blocking;
 pub(crate) mod body;
 pub(crate) mod commits;
 mod compensation;
+pub(crate) mod interruption;
 pub(crate) mod nesting;
 mod watch;
 
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
@@ -21,12 +22,11 @@ use self::commits::Commits;
 use self::watch::Activity;
 use crate::backend::BoxFuture;
 use crate::background::runtime::Elapsed;
-use crate::context::shutdown::ShutdownPhase;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
-use crate::options::{Caller, OnLost, Role};
+use crate::options::OnLost;
 use crate::shield::scope::Scope;
 use crate::telemetry::stuck::LONG_WAIT;
 
@@ -139,7 +139,7 @@ impl Hold {
         let interruptions = self
             .handles
             .iter()
-            .map(|handle| Box::pin(interruption(handle.lease().clone())));
+            .map(|handle| Box::pin(interruption::of_wait(handle.lease().clone())));
         let mut interrupted = unconstrained(select_all(interruptions));
         let mut acquire = pin!(acquire);
         // A call that is polled warns of a long wait by itself, and knows which key is at fault. So
@@ -212,27 +212,5 @@ impl Drop for Hold {
     fn drop(&mut self) {
         // A `Vec` would drop the top lease first.
         while self.handles.pop().is_some() {}
-    }
-}
-
-/// Returns when a call that has `lease` must stop waiting for its other locks.
-async fn interruption(lease: Lease) -> LockError {
-    let inner = lease.inner();
-    let context = &inner.context;
-    // The other locks may have another manager, which knows nothing of this one's shutdown.
-    let shutdown = async {
-        context.shutdown.reached(ShutdownPhase::Grace).await;
-        if nesting::caller(context) != Caller::Outside {
-            pending::<()>().await;
-        }
-        if inner.options.role == Role::Call {
-            context.shutdown.record_refused_call();
-        }
-    };
-    // A shutdown without grace also ends the lease, but a waiter must report the shutdown.
-    tokio::select! {
-        biased;
-        () = shutdown => LockError::ShutDown { key: Some(lease.key().clone()) },
-        reason = lease.lost() => inner.lost_error(reason),
     }
 }

@@ -32,6 +32,7 @@ use crate::context::{ManagerContext, default_owner};
 use crate::error::{LockError, Private, Reentry};
 use crate::fence::Fence;
 use crate::hold::ambient;
+use crate::hold::interruption::lost_before_body;
 use crate::hold::nesting::{self, SurroundingLease};
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
@@ -380,7 +381,7 @@ impl LockManager {
             Some(SurroundingLease::Covers(handle)) if is_reentrant => {
                 return match handle.inner().snapshot().validity.loss() {
                     None => Ok(Break(handle)),
-                    Some(reason) => Err(LockError::lost(keys.first(), reason)),
+                    Some(reason) => Err(lost_before_body(handle.inner(), keys.first(), reason)),
                 };
             }
             Some(SurroundingLease::Covers(_)) => (keys.first().clone(), Reentry::Call),

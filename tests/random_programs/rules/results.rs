@@ -1,6 +1,6 @@
 //! What a call may return.
 
-use lock_runtime::LockError;
+use lock_runtime::{LockError, LostReason};
 
 use crate::functions::{Error, Lock, Reply};
 use crate::history::{BodyState, Compensation, History, Outcome};
@@ -85,7 +85,8 @@ impl History {
             return false;
         }
         if self.direct_body(call).is_none() {
-            return true;
+            // A shutdown refuses such a call. But a worker's stop ends a lease for the same reason.
+            return error.lost_reason() != Some(LostReason::Shutdown) || self.calls[call].has("reentrant");
         }
         let is_stopped = self.has_ended_as(call, BodyState::Stopped) || self.has_real_clock;
         let handles_loss = self.calls[call].has("compensate") || self.calls[call].has("continue");
