@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock, spawn_blocking};
 use lock_tests::common::{Count, Gate, LONG, current_lease, free_soon, held, ms, soon};
 use lock_tests::traces::Traces;
-use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, spawn, until_waited_for};
+use lock_tests::{Fixture, TIMEOUT, each_backend, eventually, poll_until, spawn, until_waited_for};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
@@ -316,4 +316,103 @@ async fn failure_during_grace_uses_attempt_unless_shutdown_has_refused_call() {
         }
         assert_eq!(runs.get(), expected_runs);
     }
+}
+
+/// What a run asks of a second manager.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Request {
+    Lock,
+    Queue,
+    Inspect,
+    /// A body that is still running when the grace period of the second manager ends.
+    EndlessBody,
+    Nothing,
+}
+
+/// A run that uses a second manager, and then fails.
+struct Neighbours {
+    second: LockManager,
+    request: Request,
+    started: Gate,
+    refused: Gate,
+}
+
+#[distributed_lock(key = "neighbours", on_conflict = "queue", attempts = 1)]
+async fn calls_second_manager(#[state] neighbours: &Arc<Neighbours>) -> Result<(), LockError> {
+    neighbours.run().await
+}
+
+impl Neighbours {
+    async fn run(&self) -> Result<(), LockError> {
+        let lock = self.second.lock("second");
+        if self.request != Request::EndlessBody {
+            self.started.pass().await;
+        }
+        let outcome = match self.request {
+            Request::Lock => lock.run(async {}).await,
+            Request::Queue => self.second.queue().counts().await.map(drop),
+            Request::Inspect => self.second.inspect("second").await.map(drop),
+            Request::EndlessBody => lock.run(self.started.pass()).await,
+            Request::Nothing => Err(LockError::unavailable("its own error")),
+        };
+        self.refused.pass().await;
+        outcome
+    }
+
+    /// Returns true if the run has used its only attempt.
+    async fn uses_attempt(fixture: &Fixture, work: Work, request: Request) -> bool {
+        let name = format!("{work:?}-{request:?}.");
+        let connect = async || fixture.builder().namespace(&name).connect().await.unwrap();
+        let locks = connect().await;
+        let other = connect().await;
+        let neighbours = Arc::new(Self {
+            second: connect().await,
+            request,
+            started: Gate::default(),
+            refused: Gate::default(),
+        });
+        let schedule = |locks: &LockManager| locks.lock("neighbours").attempts_per_tick(1);
+        let run = async {
+            if work == Work::Tick {
+                return schedule(&locks).every(DECADES, |_| neighbours.run()).await;
+            }
+            other.queue().enqueue(calls_second_manager(&neighbours)).await?;
+            locks.worker().state(Arc::clone(&neighbours)).run().await
+        };
+        let shutdowns = async {
+            neighbours.started.entered().await;
+            neighbours.second.shutdown(Duration::ZERO).await;
+            if request != Request::EndlessBody {
+                neighbours.started.open();
+            }
+            neighbours.refused.entered().await;
+            tokio::join!(biased; locks.shutdown(LONG), async { neighbours.refused.open() });
+        };
+        tokio::join!(run, shutdowns).0.unwrap();
+        if work == Work::Job {
+            return other.queue().counts().await.unwrap().dead == 1;
+        }
+        // This returns only for a tick that has an attempt left.
+        let repeated = Gate::default();
+        let successor = schedule(&other).every(DECADES, async |_| {
+            repeated.signal();
+            Ok::<(), LockError>(())
+        });
+        poll_until(successor, soon(&name, repeated.entered())).await;
+        false
+    }
+}
+
+#[tokio::test]
+async fn run_that_meets_shutdown_of_second_manager_uses_no_attempt_during_its_own() {
+    each_backend(async |fixture| {
+        for work in [Work::Job, Work::Tick] {
+            for request in [Request::Lock, Request::Queue, Request::Inspect, Request::EndlessBody] {
+                let uses_attempt = Neighbours::uses_attempt(&fixture, work, request).await;
+                assert!(!uses_attempt, "{work:?}, {request:?}");
+            }
+        }
+        assert!(Neighbours::uses_attempt(&fixture, Work::Job, Request::Nothing).await);
+    })
+    .await;
 }

@@ -41,7 +41,6 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::{TaskTrackerToken, TrackedFuture};
 
-use crate::error::LostReason;
 use crate::options::Caller;
 
 /// With `on_lost = "abort"`, a body is dropped at its next poll, so this can be short.
@@ -200,10 +199,8 @@ impl Shutdown {
         self.has_refused_call.store(true, Ordering::Release);
     }
 
-    /// Returns true if a shutdown may be the cause of a run's error or panic, so that the run uses
-    /// no attempt. `lost` is why its lease was lost.
-    pub(crate) fn may_have_stopped_run(&self, lost: Option<LostReason>) -> bool {
-        lost == Some(LostReason::Shutdown) || self.has_refused_call.load(Ordering::Acquire)
+    pub(crate) fn has_refused_call(&self) -> bool {
+        self.has_refused_call.load(Ordering::Acquire)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::candidate::{Candidate, until_shutdown};
 use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::fence::Fence;
+use crate::hold::refusals;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release::PendingRelease;
@@ -64,9 +65,8 @@ impl LockRequest {
         }
         let candidate = Candidate::new(manager, keys, &options)?;
         if candidate.context().is_closed_to(Caller::Outside) {
-            candidate.context().shutdown.record_refused_call();
             let key = Some(candidate.key().clone());
-            return Err(LockError::ShutDown { key });
+            return Err(refusals::refuse(candidate.context(), key));
         }
         let campaign = Arc::new(Campaign {
             context: Arc::clone(candidate.context()),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::candidate::{Candidate, until_shutdown};
 use crate::error::LockError;
-use crate::hold::{body, nesting};
+use crate::hold::{body, nesting, refusals};
 use crate::lease::Lease;
 use crate::request::LockRequest;
 
@@ -73,7 +73,7 @@ impl LockRequest {
         }
         // The surrounding run may fail because of this error, which must not cost it an attempt.
         if nesting::current().is_some() {
-            context.shutdown.record_refused_call();
+            refusals::record(&context);
         }
         Err(LockError::ShutDown { key: Some(key) })
     }

@@ -28,7 +28,7 @@ use tokio::task::unconstrained;
 use super::commits::Count;
 use super::compensation::Compensation;
 use super::watch::Activity;
-use super::{Hold, Stage, ambient, interruption};
+use super::{Hold, Stage, ambient, interruption, refusals};
 use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
@@ -189,7 +189,10 @@ impl Body {
                     self.dismiss_compensation();
                     return Poll::Ready(true);
                 }
-                BodyState::Lost(_) => {
+                BodyState::Lost(loss) => {
+                    if loss.reason == LostReason::Shutdown {
+                        refusals::mark_surrounding_leases();
+                    }
                     self.unregister();
                     return Poll::Ready(false);
                 }

@@ -2,7 +2,7 @@
 
 use std::future::pending;
 
-use super::nesting;
+use super::{nesting, refusals};
 use crate::context::shutdown::ShutdownPhase;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
@@ -22,7 +22,7 @@ pub(super) async fn of_wait(lease: Lease) -> LockError {
             pending::<()>().await;
         }
         if inner.options.role == Role::Call {
-            context.shutdown.record_refused_call();
+            refusals::record(context);
         }
     };
     // Both branches are cancel safe.
@@ -36,11 +36,9 @@ pub(super) async fn of_wait(lease: Lease) -> LockError {
 /// Returns the error of a call that has lost `lease` before its body has begun. It has written
 /// nothing, so a shutdown refuses it like a call without a lease.
 pub(crate) fn lost_before_body(lease: &LeaseInner, key: &Key, reason: LostReason) -> LockError {
-    let shutdown = &lease.context.shutdown;
     // A worker, a leader or a schedule that stops on its own gives the same reason.
-    if reason == LostReason::Shutdown && shutdown.has_reached(ShutdownPhase::Grace) {
-        shutdown.record_refused_call();
-        return LockError::ShutDown { key: Some(key.clone()) };
+    if reason == LostReason::Shutdown && lease.context.shutdown.has_reached(ShutdownPhase::Grace) {
+        return refusals::refuse(&lease.context, Some(key.clone()));
     }
     LockError::lost(key, reason)
 }

@@ -8,6 +8,7 @@ pub(crate) mod commits;
 mod compensation;
 pub(crate) mod interruption;
 pub(crate) mod nesting;
+pub(crate) mod refusals;
 mod watch;
 
 use std::future::poll_fn;
@@ -156,6 +157,7 @@ impl Hold {
             {
                 Ok(outcome) => return outcome,
                 Err(Elapsed) if background.is_stopped() => {
+                    refusals::mark_surrounding_leases();
                     let key = self.lease().map(|lease| lease.key().clone());
                     return Err(LockError::ShutDown { key });
                 }

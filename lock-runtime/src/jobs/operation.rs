@@ -8,7 +8,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::client::{CALLER_TIMEOUT, JobClient, StoreRequest};
 use crate::backend::BackendResult;
 use crate::error::LockError;
-use crate::hold::nesting;
+use crate::hold::{nesting, refusals};
 use crate::key::Key;
 use crate::options::Caller;
 
@@ -27,7 +27,7 @@ impl Operation {
         // Before the check, so that a shutdown that moves on now cannot miss the operation.
         let unfinished = context.shutdown.task_token();
         if context.is_closed_to(nesting::caller(context).max(Caller::InBody)) {
-            return Err(LockError::ShutDown { key: key.cloned() });
+            return Err(refusals::refuse(context, key.cloned()));
         }
         Ok(Self { client, unfinished })
     }

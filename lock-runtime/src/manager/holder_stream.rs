@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::error::LockError;
 use crate::fence::Fence;
+use crate::hold::refusals;
 use crate::holder::{HeldLock, Holder};
 use crate::key::Key;
 use crate::manager::LockManager;
@@ -29,7 +30,7 @@ impl Holders {
         let pages = async move {
             let context = &manager.0.context;
             if context.is_closed_to(Caller::Compensation) {
-                return Err(LockError::ShutDown { key: None });
+                return Err(refusals::refuse(context, None));
             }
             // Start the background thread if necessary, because the backend runs its own tasks
             // there.

@@ -31,9 +31,9 @@ use crate::context::warnings::FunctionWarning;
 use crate::context::{ManagerContext, default_owner};
 use crate::error::{LockError, Private, Reentry};
 use crate::fence::Fence;
-use crate::hold::ambient;
 use crate::hold::interruption::lost_before_body;
 use crate::hold::nesting::{self, SurroundingLease};
+use crate::hold::{ambient, refusals};
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
@@ -400,7 +400,7 @@ impl LockManager {
         let context = &self.0.context;
         context.add_namespace(&mut key)?;
         if context.is_closed_to(Caller::Compensation) {
-            return Err(LockError::ShutDown { key: Some(key) });
+            return Err(refusals::refuse(context, Some(key)));
         }
         // Start the background thread if necessary, because the backend runs its own tasks there.
         self.0.acquirer(&key)?;
@@ -476,7 +476,7 @@ impl ManagerInner {
             }
             Err(error) => {
                 if matches!(error, LockError::ShutDown { .. }) && options.lease.role == Role::Call {
-                    self.context.shutdown.record_refused_call();
+                    refusals::record(&self.context);
                 }
                 metrics.finish(Err(error));
                 telemetry::conflict(error, self.context.redact_keys);

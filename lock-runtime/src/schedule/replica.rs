@@ -45,6 +45,7 @@ use crate::error::{LockError, LostReason};
 use crate::error_text::with_sources;
 use crate::hold::Hold;
 use crate::hold::body::Body;
+use crate::hold::refusals::may_have_stopped_run;
 use crate::lease::handle::LeaseHandle;
 use crate::options::{CallOptions, Caller, STANDBY_INTERVAL};
 use crate::request::LockRequest;
@@ -185,7 +186,7 @@ impl Replica {
         match progress {
             Progress::Succeeded => self.recorder.record_success(attempt.tick_ms, hold).await,
             // This includes a start that has got no reply, which may still have been recorded.
-            _ if context.shutdown.may_have_stopped_run(lost) => {
+            _ if may_have_stopped_run(&context, hold.lease(), lost) => {
                 let error = match progress {
                     Progress::Failed(error) => Some(error),
                     _ => None,

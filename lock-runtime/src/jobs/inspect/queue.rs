@@ -13,7 +13,7 @@ use crate::backend::jobs::{Cancellation, DeadJobAction, FindReply, JobCounts, Jo
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
 use crate::error::{LockError, Private, Reentry};
-use crate::hold::nesting;
+use crate::hold::{nesting, refusals};
 use crate::jobs::client::{JobClient, StoreRequest};
 use crate::jobs::declare::return_type::Queued;
 use crate::jobs::enqueue::captured_call::capture;
@@ -294,7 +294,7 @@ impl Queue {
             let next_poll = Deadline::after(&client.background, interval.unwrap_or(Duration::MAX));
             let _woken = next_poll.limit(subscription.notified()).await;
             if client.background.is_stopped() {
-                return Err(LockError::ShutDown { key: None });
+                return Err(refusals::refuse(&client.context, None));
             }
         }
     }

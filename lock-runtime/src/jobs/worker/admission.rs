@@ -17,6 +17,7 @@ use crate::call::attribute::Attribute;
 use crate::error::{LockError, LostReason};
 use crate::hold::Hold;
 use crate::hold::body::Body;
+use crate::hold::refusals::may_have_stopped_run;
 use crate::jobs::declare::run::{RunReport, Runner};
 use crate::jobs::ticket::Ticket;
 use crate::key::Key;
@@ -310,9 +311,10 @@ impl Admission {
         lock.inners().find_map(|lease| lease.snapshot().validity.loss())
     }
 
-    /// Returns true if the end of a grace period may have stopped the body.
+    /// Returns true if a shutdown may have stopped the body, or made it fail.
     pub(super) fn was_shut_down(&self) -> bool {
-        self.manager.0.context.shutdown.may_have_stopped_run(self.loss())
+        let lock = self.lock.get().map(|(lock, _)| lock);
+        may_have_stopped_run(&self.manager.0.context, lock, self.loss())
     }
 
     pub(super) fn was_interrupted(&self) -> bool {

@@ -64,6 +64,8 @@ pub(crate) struct LeaseInner {
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
     is_used: AtomicBool,
+    /// True once the shutdown of any manager has refused or stopped a call under this lease.
+    has_nested_refusal: AtomicBool,
     /// The mutable state of the lease. User code never runs while this mutex is locked.
     state: Mutex<State>,
     /// Holds the body's result until it is cached. A call with `once` sets this field before its
@@ -173,6 +175,7 @@ impl LeaseInner {
             telemetry,
             handles: AtomicU32::new(1),
             is_used: AtomicBool::new(false),
+            has_nested_refusal: AtomicBool::new(false),
             state: Mutex::new(state),
             #[cfg(feature = "once")]
             result: OnceLock::new(),
@@ -381,6 +384,14 @@ impl LeaseInner {
 
     pub(crate) fn set_used(&self, is_used: bool) {
         self.is_used.store(is_used, Ordering::Release);
+    }
+
+    pub(crate) fn record_nested_refusal(&self) {
+        self.has_nested_refusal.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn has_nested_refusal(&self) -> bool {
+        self.has_nested_refusal.load(Ordering::Acquire)
     }
 
     /// Keeps `alarm` set for as long as the lease is held, in place of any earlier one.
