@@ -81,7 +81,7 @@ impl CircuitBreaker {
         if lasted < OPENS_AFTER {
             return Ok(());
         }
-        Err(BackendError::transient(reason))
+        Err(BackendError::transient(crate::backend::Away::Unreachable, reason))
     }
 
     /// Records how a call's request ended. Any reply closes the breaker.
@@ -92,7 +92,7 @@ impl CircuitBreaker {
                 *state = None;
                 return;
             }
-            Err(failure) if failure.kind.is_outage() => failure,
+            Err(failure) if failure.is_away() => failure,
             Err(_) => return,
         };
         let ongoing = state
@@ -138,7 +138,7 @@ impl CircuitBreaker {
                 }
                 let mut state = breaker.outage.lock();
                 match (reply, &mut *state) {
-                    (Err(failure), Some(outage)) if failure.kind.is_outage() => outage.reason = failure.reason,
+                    (Err(failure), Some(outage)) if failure.is_away() => outage.reason = failure.reason,
                     _ => *state = None,
                 }
             }));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::{AcquireRequest, Acquired, BackendError, BackendResult, Claim};
+use crate::backend::{AcquireRequest, Acquired, Away, BackendError, BackendResult, Claim};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::Deadline;
 use crate::lease::active_leases::ActiveLeases;
@@ -111,6 +111,7 @@ impl LargeResults {
 
 fn too_slow() -> BackendError {
     BackendError::transient(
+        Away::No,
         "timed out fetching the large result that `once` cached; return a smaller result, or check the network",
     )
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, BackendError, BackendResult, Claim, Fences, QueueRequest, Refusal, Release,
-    WaitsFor,
+    AcquireRequest, Acquired, AfterRelease, Away, BackendError, BackendResult, Claim, Fences, QueueRequest, Refusal,
+    Release, WaitsFor,
 };
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
@@ -159,6 +159,7 @@ pub(super) async fn acquire(
         // which the late release cannot affect.
         taken.steps = steps;
         return Err(BackendError::transient(
+            Away::No,
             "the server did not confirm the rollback of an attempt that could not lock all of the call's keys; check \
              the server's load and the network",
         ));
@@ -211,7 +212,7 @@ async fn collect_round(
     replies.extend(
         given_up
             .into_iter()
-            .map(|(step, _)| (step, Err(BackendError::transient(reason)))),
+            .map(|(step, _)| (step, Err(BackendError::transient(Away::No, reason)))),
     );
 }
 
@@ -251,12 +252,17 @@ async fn common_grant(
 }
 
 /// Merges the refusals of all steps into one. If a step has failed, returns its error instead,
-/// preferring a permanent error.
+/// preferring a permanent error. That is an outage only if it is one for all steps.
 fn merge_refusals(claim: &Claim, mut replies: Vec<StepReply>) -> BackendResult<Refusal> {
     replies.sort_by_key(|(_, reply)| !reply.as_ref().is_err_and(|failure| failure.kind.is_final()));
+    let away = if replies.iter().any(|(_, reply)| reply.is_ok()) {
+        Away::No
+    } else {
+        Away::of_all(replies.iter().filter_map(|(_, reply)| reply.as_ref().err()))
+    };
     let mut merged = Refusal::default();
     for (step, reply) in replies {
-        let Acquired::Refused(refusal) = reply? else {
+        let Acquired::Refused(refusal) = reply.map_err(|failure| BackendError { away, ..failure })? else {
             continue;
         };
         merged.arrival = merged.arrival.or(refusal.arrival);

@@ -471,12 +471,10 @@ async fn refused_call_asks_again_until_own_release_has_ended() {
 
 #[tokio::test(start_paused = true)]
 async fn split_vote_during_own_release_is_retried() {
-    use crate::backend::{Applied, BackendError, BackendErrorKind};
-
     for options in [CallOptions::skip(), waiting(ms(5))] {
-        let split = BackendError::new(BackendErrorKind::Split, Applied::No, "split");
+        let split = failed(BackendErrorKind::Split, Applied::No);
         let (_backend, manager) = MockBackend::default()
-            .acquires([Ok(BUSY), Err(split), Ok(granted())].map(|reply| (ms(10), reply)))
+            .acquires([Ok(BUSY), split, Ok(granted())].map(|reply| (ms(10), reply)))
             .releases([(ms(15), Ok(Released::Done))])
             .manager();
         drop(holding(&manager, &options));

@@ -158,7 +158,7 @@ mod tests {
             let mut sent = self.named_successor.lock();
             sent.push(release.successor.is_some());
             match sent.len() {
-                1 => Err(crate::backend::BackendError::unknown("the connection broke")),
+                1 => crate::manager::mock_backend::unknown(),
                 _ => Ok(Released::Done),
             }
         }

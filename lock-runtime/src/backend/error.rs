@@ -1,5 +1,5 @@
-//! The error of a backend operation. It says whether a retry can succeed, and whether the server
-//! has applied the operation.
+//! The error of a backend operation. It says whether a retry can succeed, whether the server is
+//! away, and whether it has applied the operation.
 
 use std::error::Error;
 use std::time::Duration;
@@ -18,47 +18,69 @@ pub(crate) type BackendResult<T> = Result<T, BackendError>;
 
 #[derive(Debug)]
 pub(crate) struct BackendError {
+    /// Whether a retry may help.
     pub(crate) kind: BackendErrorKind,
+    pub(crate) away: Away,
     pub(crate) applied: Applied,
     /// What happened, and what the user can do. This text becomes the end of the [`LockError`]
     /// message.
     pub(crate) reason: String,
+    #[cfg_attr(
+        not(any(feature = "redis", feature = "postgres")),
+        allow(dead_code, reason = "only those backends add to an error")
+    )]
+    pub(crate) cause: Option<Cause>,
     pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
 }
 
 impl BackendError {
     /// Nothing was applied, and another attempt may succeed.
-    pub(crate) fn transient(reason: impl Into<String>) -> Self {
-        Self::new(BackendErrorKind::Transient, Applied::No, reason)
+    pub(crate) fn transient(away: Away, reason: impl Into<String>) -> Self {
+        Self::new(BackendErrorKind::Transient, away, Applied::No, reason)
     }
 
-    pub(super) fn overloaded() -> Self {
+    pub(super) fn overloaded(away: Away) -> Self {
         let reason = "the request was not sent, because the connection is overloaded; limit the number of concurrent calls, or give the server more capacity";
-        Self::new(BackendErrorKind::Overloaded, Applied::NotSent, reason)
+        Self::new(BackendErrorKind::Overloaded, away, Applied::NotSent, reason)
     }
 
     /// The server may have applied the request, and a retry may succeed.
-    pub(crate) fn unknown(reason: impl Into<String>) -> Self {
-        Self::new(BackendErrorKind::Transient, Applied::Unknown, reason)
+    pub(crate) fn unknown(away: Away, reason: impl Into<String>) -> Self {
+        Self::new(BackendErrorKind::Transient, away, Applied::Unknown, reason)
     }
 
-    /// Nothing was applied, and retries will fail until the configuration changes.
+    /// A mistake: nothing was applied, and retries will fail until the configuration changes.
     pub(crate) fn permanent(reason: impl Into<String>) -> Self {
-        Self::new(BackendErrorKind::Permanent, Applied::No, reason)
+        Self::new(BackendErrorKind::Permanent, Away::No, Applied::No, reason)
     }
 
-    pub(crate) fn new(kind: BackendErrorKind, applied: Applied, reason: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: BackendErrorKind, away: Away, applied: Applied, reason: impl Into<String>) -> Self {
         Self {
             kind,
+            away,
             applied,
             reason: reason.into(),
+            cause: None,
             source: None,
         }
     }
 
+    pub(crate) fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        self.source = Some(source.into());
+        self
+    }
+
     /// Clones the error without its `source` field, which is not `Clone`.
     pub(crate) fn without_source(&self) -> Self {
-        Self::new(self.kind, self.applied, self.reason.clone())
+        Self {
+            reason: self.reason.clone(),
+            source: None,
+            ..*self
+        }
+    }
+
+    pub(crate) fn is_away(&self) -> bool {
+        self.away != Away::No
     }
 
     /// Marks the outcome as unknown. Use it when a later request of a multi-request operation
@@ -110,11 +132,47 @@ impl BackendErrorKind {
     pub(crate) const fn is_final(self) -> bool {
         matches!(self, Self::Permanent | Self::WrongType | Self::Unsupported(_))
     }
+}
 
-    /// Returns true if the backend is unreachable, or refuses requests for now.
-    pub(crate) const fn is_outage(self) -> bool {
-        matches!(self, Self::Transient | Self::Unconfirmed)
+/// Whether a failure suggests that the server is away, and how.
+///
+/// This is not the same as whether a retry may help. A needless retry costs nothing, but a server
+/// that is wrongly taken to be away lets bodies run without their locks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Away {
+    /// A mistake in the setup, a problem of one key, or one of this process.
+    No,
+    /// A request or a login has timed out.
+    Silent,
+    /// The connection has broken, or none could be made.
+    Unreachable,
+    /// The server, or a pooler in front of it, says that it cannot serve now.
+    Refusing,
+}
+
+impl Away {
+    /// Combines the failures of several servers, of which none has served a request. One that is
+    /// not away is enough to rule out an outage.
+    pub(crate) fn of_all<'a>(failures: impl IntoIterator<Item = &'a BackendError>) -> Self {
+        let each: Vec<_> = failures.into_iter().map(|failure| failure.away).collect();
+        let by_precedence = [Self::No, Self::Silent, Self::Unreachable, Self::Refusing];
+        let found = by_precedence.into_iter().find(|away| each.contains(away));
+        found.unwrap_or(Self::No)
     }
+}
+
+/// A mistake that a caller explains further, because it knows more of the settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The sentinels do not monitor the master that the URL names.
+    #[cfg(feature = "redis")]
+    UnknownService,
+    /// Two addresses of a Redlock URL lead to the same server.
+    #[cfg(feature = "redlock")]
+    DuplicateServer,
+    /// The database role lacks a privilege that the guide's GRANT statements give.
+    #[cfg(feature = "postgres")]
+    MissingGrant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -202,8 +260,10 @@ mod tests {
             let deadline = Deadline::after(&runtime, Duration::from_secs(4));
             let attempt = || async {
                 let refused = deadline.limit(tokio::time::sleep(Duration::from_secs(refused_after)));
-                refused.await.map_err(|_| BackendError::unknown("no reply"))?;
-                Err::<(), _>(BackendError::transient("read-only"))
+                refused
+                    .await
+                    .map_err(|_| BackendError::unknown(Away::Silent, "no reply"))?;
+                Err::<(), _>(BackendError::transient(Away::Refusing, "read-only"))
             };
             let error = retry_transient(&deadline, attempt).await.unwrap_err();
             assert_eq!((&*error.reason, error.applied), (reason, Applied::Unknown));

@@ -49,10 +49,12 @@ pub(crate) use self::admin::{Admin, ForceRelease};
 pub use self::admin::{Search, SearchPage};
 pub(crate) use self::capabilities::Capabilities;
 pub(crate) use self::claim::{Claim, OwnerToken};
+#[cfg(any(feature = "redis", feature = "postgres"))]
+use self::error::Cause;
 #[cfg(feature = "postgres")]
 use self::error::retry_transient_if;
 pub(crate) use self::error::{
-    Applied, BackendError, BackendErrorKind, BackendResult, invalid, retry_transient, runtime_ended, with_cause,
+    Applied, Away, BackendError, BackendErrorKind, BackendResult, invalid, retry_transient, runtime_ended, with_cause,
 };
 pub(crate) use self::records::{NewRecord, Record, RecordBackend, RecordKind, TimedRecord, TimedRecords};
 #[cfg(feature = "once")]
@@ -290,16 +292,24 @@ fn deadline(runtime: &RuntimeRef, timeout: Duration) -> BackendResult<Deadline> 
 
 /// Waits until a connection has room for another acquire. Gives up after half of the remaining
 /// time, because a request that is sent later would probably time out, and then need a release.
+///
+/// `replies` counts the server's replies. If it sends none meanwhile, its silence has filled the
+/// connection, and not our load.
 #[cfg(any(feature = "redis", feature = "postgres"))]
 async fn admit<'a>(
     in_flight: &'a tokio::sync::Semaphore,
+    replies: impl Fn() -> u64,
     deadline: &Deadline,
 ) -> BackendResult<tokio::sync::SemaphorePermit<'a>> {
     if let Ok(permit) = in_flight.try_acquire() {
         return Ok(permit);
     }
-    let permit = deadline.within(deadline.left() / 2).limit(in_flight.acquire()).await;
-    permit.ok().and_then(Result::ok).ok_or_else(BackendError::overloaded)
+    let replies_before = replies();
+    match deadline.within(deadline.left() / 2).limit(in_flight.acquire()).await {
+        Ok(Ok(permit)) => Ok(permit),
+        _ if replies() == replies_before => Err(BackendError::overloaded(Away::Silent)),
+        _ => Err(BackendError::overloaded(Away::No)),
+    }
 }
 
 /// The lock operations that every backend (Redis, PostgreSQL, memory, a `LockStore`) implements.

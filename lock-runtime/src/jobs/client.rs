@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::backend::job_backends::job_backend;
 use crate::backend::jobs::JobBackend;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
@@ -86,13 +86,10 @@ impl JobClient {
         // inside a tokio task, the budget is never refilled, and this await could stay pending
         // forever.
         let ended = unconstrained(self.background.spawn(retrying)).await;
-        ended.map_err(|error| BackendError {
-            kind: BackendErrorKind::Permanent,
-            applied: Applied::Unknown,
-            reason: "the job queue's background task has stopped, because it panicked or its Tokio runtime was \
-                shut down"
-                .to_owned(),
-            source: Some(error.into()),
+        ended.map_err(|error| {
+            let reason = "the job queue's background task has stopped, because it panicked or its Tokio runtime was \
+                shut down";
+            BackendError::new(BackendErrorKind::Permanent, Away::No, Applied::Unknown, reason).with_source(error)
         })?
     }
 
@@ -170,7 +167,10 @@ mod tests {
             Duration::MAX,
             move |_, _| {
                 let _ = attempt.send(());
-                Box::pin(std::future::ready(Err::<(), _>(BackendError::transient("down"))))
+                Box::pin(std::future::ready(Err::<(), _>(BackendError::transient(
+                    Away::Unreachable,
+                    "down",
+                ))))
             },
             drop,
         );

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BackendErrorKind, BackendFuture,
+    AcquireRequest, Acquired, AfterRelease, Applied, Away, Backend, BackendError, BackendErrorKind, BackendFuture,
     BackendResult, BoxFuture, Capabilities, Claim, Notification, OwnerToken, Release, Released, Renewals, Renewed,
     SubscribeTo, Subscription, renewed_together,
 };
@@ -66,7 +66,13 @@ pub(crate) enum Request {
 }
 
 pub(crate) fn failed<T>(kind: BackendErrorKind, applied: Applied) -> BackendResult<T> {
-    Err(BackendError::new(kind, applied, "as scripted"))
+    let away = match (kind, applied) {
+        (BackendErrorKind::Transient, Applied::No) => Away::Unreachable,
+        (BackendErrorKind::Transient, Applied::NotSent | Applied::Unknown) => Away::Silent,
+        (BackendErrorKind::Unconfirmed, _) => Away::Refusing,
+        _ => Away::No,
+    };
+    Err(BackendError::new(kind, away, applied, "as scripted"))
 }
 
 /// Returns the error for a request that did not reach the server.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::AcquireCall;
 use crate::acquire::deadlock::Cycle;
-use crate::backend::BackendError;
+use crate::backend::{Away, BackendError};
 use crate::duration::whole_millis;
 use crate::error::{ConflictCause, LockError};
 use crate::hold::nesting;
@@ -55,9 +55,12 @@ impl AcquireCall<'_> {
 
     pub(super) fn late_grant(&self) -> BackendError {
         let ttl = whole_millis(self.options.lease.ttl);
-        BackendError::unknown(format!(
-            "acquiring the lock took so long that too little of its {ttl:?} ttl was left; increase `ttl`, or check \
+        BackendError::unknown(
+            Away::No,
+            format!(
+                "acquiring the lock took so long that too little of its {ttl:?} ttl was left; increase `ttl`, or check \
              for a slow connection or a blocked thread"
-        ))
+            ),
+        )
     }
 }

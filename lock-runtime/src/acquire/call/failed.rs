@@ -39,7 +39,7 @@ impl AcquireCall<'_> {
 
     /// Ends a call whose last request has failed, or was not admitted by the circuit breaker.
     pub(super) fn give_up(&self, failure: BackendError) -> Result<Acquisition, LockError> {
-        let runs_unlocked = self.options.on_unavailable == OnUnavailable::Run && failure.kind.is_outage();
+        let runs_unlocked = self.options.on_unavailable == OnUnavailable::Run && failure.is_away();
         let error = failure.into_lock_error(self.keys.first());
         if runs_unlocked {
             Ok(Acquisition::Unlocked(Box::new(error)))

@@ -9,7 +9,7 @@ use crate::acquire::polls::OnServer;
 use crate::acquire::queue::{LastReply, QueueName};
 use crate::acquire::time_limits::AfterFailure;
 use crate::acquire::wait_queues::Queues;
-use crate::backend::{BackendError, Claim, Refusal, WaitsFor};
+use crate::backend::{Away, BackendError, Claim, Refusal, WaitsFor};
 use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::key::Key;
@@ -186,7 +186,7 @@ impl AcquireCall<'_> {
         match self.limits.after_own_release(timing, self.reply_grace()) {
             AfterFailure::ReturnConflict => Err(self.conflict(Some(holder))),
             AfterFailure::ReturnFailure if is_new => Err(self.conflict(Some(holder))),
-            next => self.retry_or_return(next, BackendError::transient(reason)),
+            next => self.retry_or_return(next, BackendError::transient(Away::No, reason)),
         }
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::thread::StoreThread;
 use crate::backend::{
-    Applied, BackendError, BackendErrorKind, BackendResult, BoxFuture, REPLY_TIMEOUT, deadline, runtime_ended,
+    Applied, Away, BackendError, BackendErrorKind, BackendResult, BoxFuture, REPLY_TIMEOUT, deadline, runtime_ended,
 };
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::error_text::with_sources;
@@ -143,23 +143,21 @@ async fn limited<T>(
 }
 
 pub(super) fn no_reply() -> BackendError {
-    BackendError::unknown("the lock store did not reply in time; check the store's health and the network")
+    BackendError::unknown(
+        Away::Silent,
+        "the lock store did not reply in time; check the store's health and the network",
+    )
 }
 
 pub(super) fn failed(error: StoreError) -> BackendError {
-    let (kind, applied) = if let Some(method) = error.missing_method() {
-        (BackendErrorKind::Unsupported(method), Applied::No)
+    let (kind, away, applied) = if let Some(method) = error.missing_method() {
+        (BackendErrorKind::Unsupported(method), Away::No, Applied::No)
     } else if error.is_permanent() {
-        (BackendErrorKind::Permanent, Applied::No)
+        (BackendErrorKind::Permanent, Away::No, Applied::No)
     } else {
-        (BackendErrorKind::Transient, Applied::Unknown)
+        (BackendErrorKind::Transient, Away::Unreachable, Applied::Unknown)
     };
-    BackendError {
-        kind,
-        applied,
-        reason: with_sources(&error),
-        source: Some(error.into()),
-    }
+    BackendError::new(kind, away, applied, with_sources(&error)).with_source(error)
 }
 
 pub(super) fn panicked(error: JoinError) -> BackendError {
@@ -168,5 +166,34 @@ pub(super) fn panicked(error: JoinError) -> BackendError {
         .as_deref()
         .and_then(crate::error_text::panic_message)
         .unwrap_or("no message");
-    failed(StoreError::new(format!("the lock store panicked: {message}")))
+    let failure = failed(StoreError::new(format!("the lock store panicked: {message}")));
+    BackendError {
+        away: Away::No,
+        ..failure
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::OptionalMethod;
+
+    #[tokio::test]
+    #[rustfmt::skip]
+    async fn failures_are_classified() {
+        use BackendErrorKind::{Permanent, Transient, Unsupported};
+
+        let panic = tokio::spawn(async { panic!("a fault") }).await.unwrap_err();
+        let method = OptionalMethod::List;
+        let table = [
+            (no_reply(),                                 Transient,           Away::Silent),
+            (failed(StoreError::new("down")),            Transient,           Away::Unreachable),
+            (failed(StoreError::permanent("no table")),  Permanent,           Away::No),
+            (failed(StoreError::unsupported(method)),    Unsupported(method), Away::No),
+            (panicked(panic),                            Transient,           Away::No),
+        ];
+        for (failure, kind, away) in table {
+            assert_eq!((failure.kind, failure.away), (kind, away), "{}", failure.reason);
+        }
+    }
 }

@@ -20,12 +20,12 @@ use uuid::Uuid;
 
 use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
-use super::error::{GRANT_ADVICE, classify, unreadable_reply};
+use super::error::{classify, unreadable_reply, unusable_server};
 use super::statements::{Batch, STATEMENTS};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
 use crate::backend::net::writes::Writes;
-use crate::backend::{BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{Away, BackendError, BackendErrorKind, BackendResult, Cause, REPLY_TIMEOUT};
 
 /// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
@@ -47,11 +47,11 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
 /// server process id, the default isolation level and when the server started. It changes nothing,
 /// because others may use the session too.
 const CHECK_SERVER: &str = "SELECT CASE
-    WHEN version() ~ 'PGlite|Emscripten' THEN 'this server is PGlite, whose clients all share one session, so it cannot keep their transactions apart; use a PostgreSQL server, or the URL `memory://`'
-    WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; if the URL lacks the primary, add it'
-    WHEN current_setting('transaction_read_only')::bool THEN 'this PostgreSQL session is read-only; if this server is the primary, turn `default_transaction_read_only` off for this user'
-    WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
-    WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'the encoding of this database cannot represent all lock keys; use a database with the encoding UTF8'
+    WHEN version() ~ 'PGlite|Emscripten' THEN 'pglite'
+    WHEN current_setting('server_version_num')::int < 140000 THEN 'version'
+    WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'encoding'
+    WHEN pg_is_in_recovery() THEN 'standby'
+    WHEN current_setting('transaction_read_only')::bool THEN 'read-only'
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
     pg_backend_pid(), current_setting('default_transaction_isolation'), pg_postmaster_start_time()";
 
@@ -133,8 +133,8 @@ impl Connection {
         let sent = Instant::now();
         let row = query_primary(&client, CHECK_SERVER, &[]).await?;
         let round_trip = sent.elapsed();
-        if let Some(reason) = row.try_get::<_, Option<String>>(0).map_err(classify)? {
-            return Err(BackendError::transient(reason));
+        if let Some(problem) = row.try_get(0).map_err(classify)? {
+            return Err(unusable_server(problem));
         }
         // Detect a connection pooler, which reports a fake process id at login.
         let process: i32 = row.try_get(2).map_err(classify)?;
@@ -241,7 +241,7 @@ impl Connection {
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason = "PostgreSQL committed a lock request without confirmation from its synchronous standby; \
                           check the standby in `pg_stat_replication`";
-            return Err(BackendError::unknown(reason));
+            return Err(BackendError::unknown(Away::Refusing, reason));
         }
         let row = row.map_err(classify).map_err(|mut failure| {
             // With a `credentials` callback, every error is retryable: a short-lived role may have
@@ -272,9 +272,8 @@ impl Connection {
     pub(super) fn explain(&self, mut failure: BackendError) -> BackendError {
         const CAUSE: &str = "; the pool's `after_connect` is not run for locks, so if it sets a role, set that with \
                              `PgConnectOptions::options([(\"role\", \"NAME\")])` instead";
-        // The error of a request during the login comes here twice.
-        let is_explained = failure.reason.ends_with(CAUSE);
-        if self.endpoint.is_from_sqlx_pool && failure.reason.contains(GRANT_ADVICE) && !is_explained {
+        // Take the cause, because the error of a request during the login comes here twice.
+        if self.endpoint.is_from_sqlx_pool && failure.cause.take() == Some(Cause::MissingGrant) {
             failure.reason += CAUSE;
         }
         failure

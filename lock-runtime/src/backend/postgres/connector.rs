@@ -1,7 +1,7 @@
 //! Opens the sessions of a manager.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join4};
@@ -15,7 +15,7 @@ use super::lock_requests::Request;
 use super::statements::Batch;
 use super::subscriptions::Subscriptions;
 use super::{privileges, schema};
-use crate::backend::{Applied, BackendError, BackendResult};
+use crate::backend::{Applied, Away, BackendError, BackendResult};
 use crate::background::clock::Clock;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
@@ -23,7 +23,7 @@ use crate::sync::Mutex;
 
 #[derive(Default)]
 pub(super) struct Connector {
-    pub(super) hosts: Arc<Hosts>,
+    pub(super) hosts: Hosts,
     /// The hosts of the setting `notifications_url`, which lets the listener bypass a
     /// connection pooler.
     pub(super) direct: Option<Hosts>,
@@ -39,6 +39,10 @@ pub(super) struct Connector {
     /// True once a session has been ready for requests.
     pub(super) has_been_ready: AtomicBool,
     pub(super) lost_schema_warnings: Mutex<LogThrottle>,
+    /// Counts the statements that have got a reply, on any session.
+    pub(super) replies: AtomicU64,
+    /// Why the last login has failed, if that was a mistake and no outage.
+    pub(super) last_mistake: Mutex<Option<String>>,
 }
 
 impl Connector {
@@ -53,7 +57,29 @@ impl Connector {
         self.hosts.connect_timeout().unwrap_or_default()
     }
 
+    /// Builds the error of a request that has timed out while it waited for a session. The login
+    /// ahead of it will probably end as the last one has.
+    pub(super) fn not_sent(&self) -> BackendError {
+        let mut failure = no_reply(Applied::NotSent);
+        if let Some(mistake) = self.last_mistake.lock().clone() {
+            failure.away = Away::No;
+            failure.reason = mistake;
+        } else if let Some(reason) = self.hosts.reason_for_delay() {
+            failure.reason = reason;
+        }
+        failure
+    }
+
     pub(super) async fn connect(&self) -> BackendResult<Connection> {
+        let connected = self.log_in().await;
+        *self.last_mistake.lock() = match &connected {
+            Err(failure) if !failure.is_away() => Some(failure.reason.clone()),
+            Ok(_) | Err(_) => None,
+        };
+        connected
+    }
+
+    async fn log_in(&self) -> BackendResult<Connection> {
         // Read this before the login, during which another one may create the schema.
         let had_schema = self.has_been_ready.load(Ordering::Relaxed);
         let latency = self.background.get().map(|background| background.latency.get());
@@ -73,6 +99,10 @@ impl Connector {
             connection = open(longest * 2) => connection,
             connection = second => connection,
         }?;
+        // Calls learn early how far away the server is, and so how long the rest may take.
+        if let Some(background) = self.background.get() {
+            background.latency.record(connection.round_trip);
+        }
         let prepare = async {
             if !self.has_connected.swap(true, Ordering::Relaxed) {
                 warn_of_pooler_settings(&connection).await?;

@@ -14,7 +14,7 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::TlsStream;
 use tokio_postgres::{Client, Config, Connection};
 
-use super::error::{classify, depends_on_tls, wrong_part};
+use super::error::{WrongPart, classify, depends_on_tls, wrong_part};
 use super::parameters::{Parameters, user_file};
 use super::password_file::PasswordFile;
 use super::ssl_mode::{Encryption, Handshake, SharedEncryption, TlsSettings};
@@ -25,7 +25,7 @@ use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::crypto_provider;
 use crate::backend::net::writes::Writes;
 use crate::backend::settings::BackendSettings;
-use crate::backend::{BackendError, BackendErrorKind, BackendResult, BoxFuture, with_cause};
+use crate::backend::{Away, BackendError, BackendErrorKind, BackendResult, BoxFuture, with_cause};
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 5432;
@@ -108,7 +108,7 @@ impl Endpoint {
         let login = OptionFuture::from(self.credentials.as_ref().map(Credentials::fetch)).await;
         login
             .transpose()
-            .map_err(|error| BackendError::transient(error.to_string()))
+            .map_err(|error| BackendError::transient(Away::Unreachable, error.to_string()))
     }
 
     /// Connects and logs in. As in libpq, a rejected attempt is repeated without TLS for
@@ -154,11 +154,12 @@ impl Endpoint {
             Err((second, true)) => (second, first),
             Err((_, false)) => return Err(first),
         };
-        // Both attempts failed, so report the TLS attempt's error. Make it retryable if the
-        // plaintext attempt failed only temporarily. A rejected plaintext login (`depends_on_tls`)
+        // Both attempts failed, so report the TLS attempt's error. But the plaintext attempt
+        // decides if it failed only temporarily. A rejected plaintext login (`depends_on_tls`)
         // does not count as temporary.
         if !without_tls.kind.is_final() && !depends_on_tls(&without_tls) {
             with_tls.kind = without_tls.kind;
+            with_tls.away = without_tls.away;
         }
         if with_tls.reason != without_tls.reason {
             with_tls.reason = format!(
@@ -191,7 +192,12 @@ impl Endpoint {
             // credentials provider, which may return a newer password on the next attempt.
             match (wrong_part(&failure), &self.credentials) {
                 (Some(_), None) => failure.kind = BackendErrorKind::Permanent,
-                (Some(_), Some(credentials)) => credentials.refused(),
+                (Some(part), Some(credentials)) => {
+                    credentials.refused();
+                    if part == WrongPart::UserAndPassword {
+                        failure.away = Away::Unreachable;
+                    }
+                }
                 (None, _) => {}
             }
             (failure, began_tls)
@@ -218,9 +224,7 @@ impl Endpoint {
             "cannot connect to PostgreSQL at {self}; check that the server is running and that the URL has the right \
              host and port"
         );
-        let mut failure = BackendError::transient(with_cause(&message, &error));
-        failure.source = Some(error.into());
-        failure
+        BackendError::transient(Away::Unreachable, with_cause(&message, &error)).with_source(error)
     }
 }
 

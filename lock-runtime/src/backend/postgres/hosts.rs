@@ -12,7 +12,7 @@ use super::endpoint::Endpoint;
 use super::error::{is_server_full, no_reply, wrong_part};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::resolver::Resolver;
-use crate::backend::{Applied, BackendError, BackendResult};
+use crate::backend::{Applied, Away, BackendError, BackendResult};
 use crate::sync::Mutex;
 
 /// How long the other hosts have to answer after the first primary. A failover takes this much
@@ -97,9 +97,9 @@ impl Hosts {
             }
         }
         // Callers decide by the kind and the source whether to try again, so keep those of a host
-        // that has rejected the login.
+        // that has rejected the login. A mistake at one host is no outage, whatever the others do.
         let is_rejected = |failure: &BackendError| wrong_part(failure).is_some() || is_server_full(failure);
-        let rank = |failure: &BackendError| (failure.kind.is_final(), is_rejected(failure));
+        let rank = |failure: &BackendError| (failure.kind.is_final(), !failure.is_away(), is_rejected(failure));
         let reported = failures.into_iter().max_by_key(rank);
         let mut reported = reported.unwrap_or_else(|| no_reply(Applied::No));
         if let Some(reasons) = self.list_reasons() {
@@ -155,9 +155,12 @@ impl Hosts {
 }
 
 fn two_primaries(first: &Connection, second: &Connection) -> BackendError {
-    BackendError::transient(format!(
-        "the PostgreSQL servers at {} and {} are both primaries, so each would grant the same lock; stop the one that \
+    BackendError::transient(
+        Away::Refusing,
+        format!(
+            "the PostgreSQL servers at {} and {} are both primaries, so each would grant the same lock; stop the one that \
          a failover has replaced, or remove it from the URL",
-        first.endpoint, second.endpoint
-    ))
+            first.endpoint, second.endpoint
+        ),
+    )
 }

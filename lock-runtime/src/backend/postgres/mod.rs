@@ -167,7 +167,7 @@ impl PostgresBackend {
         let direct = direct.map_err(|error| invalid_option("notifications_url", error.to_string()))?;
         let hosts = |endpoints| Hosts::new(endpoints, &settings.resolver);
         let connector = Arc::new(Connector {
-            hosts: Arc::new(hosts(endpoints)),
+            hosts: hosts(endpoints),
             direct: direct.map(hosts),
             namespace: (!settings.is_operator).then(|| settings.namespace.clone()),
             ..Connector::default()
@@ -226,7 +226,8 @@ impl PostgresBackend {
         in_flight: &mut InFlight<PendingReply>,
     ) -> BackendResult<Acquired> {
         let deadline = self.deadline(timeout)?;
-        let _permit = admit(&self.database.acquires, &deadline).await?;
+        let replies = || self.database.connector.replies.load(Ordering::Relaxed);
+        let _permit = admit(&self.database.acquires, replies, &deadline).await?;
         let acquire = Request::Acquire(Acquire::new(claim, request)).into();
         *in_flight = InFlight::Request(self.database.pool.send(Kind::Lock, acquire, deadline.left())?);
         let InFlight::Request(pending) = in_flight else {
@@ -366,7 +367,7 @@ impl Backend for PostgresBackend {
             self.connect(timeout)
                 .await
                 .map_err(|failure| match error::wrong_part(&failure) {
-                    Some(part) => invalid(part, failure.reason),
+                    Some(part) => invalid(part.name(), failure.reason),
                     None => LockError::backend(None, failure.reason, failure.source),
                 })
         })

@@ -6,7 +6,7 @@ use futures_util::future::join5;
 
 use super::connection::Connection;
 use super::error::GRANT_ADVICE;
-use crate::backend::{BackendError, BackendResult};
+use crate::backend::{BackendError, BackendResult, Cause};
 
 /// What all features together need. The guide has the same list.
 const GRANTS: [&str; 4] = [
@@ -93,10 +93,12 @@ fn lacks_privilege(role: &str, missing: &str, hidden_catalogs: &[String]) -> Bac
     } else {
         "a superuser"
     };
-    BackendError::permanent(format!(
+    let mut failure = BackendError::permanent(format!(
         "this database role cannot take a lock, because it lacks {missing}{GRANT_ADVICE}: as {grantor}, run `{}`",
         statements.join(" ")
-    ))
+    ));
+    failure.cause = Some(Cause::MissingGrant);
+    failure
 }
 
 fn sees_no_rows(tables: &[String]) -> BackendError {

@@ -13,7 +13,7 @@ use tokio_postgres::{Error, SimpleQueryMessage};
 
 use super::connection::Connection;
 use super::error::{GRANT_ADVICE, classify};
-use crate::backend::{BackendError, BackendResult};
+use crate::backend::{BackendError, BackendResult, Cause};
 
 /// The SQL that creates or upgrades the schema `distributed_lock`, for use in a migration. It is
 /// safe to run again, even while locks are held. It leaves the schema of the next release as it is.
@@ -119,7 +119,7 @@ impl Schema<'_> {
         let refusal = error.as_db_error().map(|refusal| refusal.message().to_owned());
         let mut failure = classify(error);
         if let Some(refusal) = refusal
-            && failure.reason.contains(GRANT_ADVICE)
+            && failure.cause == Some(Cause::MissingGrant)
         {
             failure.reason = format!(
                 "the schema `distributed_lock` is missing or too old, and this database role cannot install it (cause: \

@@ -15,8 +15,8 @@ use super::{RedisBackend, micros, millis, reply};
 use crate::backend::cleanup::{self, AcquireGuard};
 use crate::backend::redis::client::error::is_forbidden;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, BackendError, BackendErrorKind, BackendResult, Claim, Fences, Refusal,
-    Release, StoredLock, WaitsFor,
+    AcquireRequest, Acquired, AfterRelease, Away, BackendError, BackendErrorKind, BackendResult, Claim, Fences,
+    Refusal, Release, StoredLock, WaitsFor,
 };
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
@@ -139,6 +139,7 @@ impl RedisBackend {
                 return reply::acquired(&reply, request.fences())?.ok_or_else(|| reply::unexpected(&reply));
             }
             Ok(None) => BackendError::transient(
+                Away::No,
                 "the lock's hash slot is migrating to another Redis Cluster node; \
                  retry later",
             ),

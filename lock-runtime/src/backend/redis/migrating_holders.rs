@@ -16,7 +16,7 @@ use super::release::{Wake, release_script, remaining_ms};
 use super::scripts::{EXTEND_SHARED, SET_HOLDER_EXPIRY};
 use super::{RedisBackend, millis, reply};
 use crate::backend::release_retries::LateRequest;
-use crate::backend::{AfterRelease, BackendError, BackendResult, BoxFuture, Claim, Released, Renewed};
+use crate::backend::{AfterRelease, Away, BackendError, BackendResult, BoxFuture, Claim, Released, Renewed};
 use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
 
@@ -124,6 +124,7 @@ impl RedisBackend {
                 match backend.0.topology.run_unsplit(&name, &script, &deadline).await? {
                     Some(reply) => reply::released(&reply),
                     None => Err(BackendError::transient(
+                        Away::No,
                         "the lock's hash slot is still migrating to another cluster node; retry later",
                     )),
                 }

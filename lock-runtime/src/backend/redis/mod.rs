@@ -66,8 +66,8 @@ use self::subscriptions::{ChannelSubscription, Subscriptions};
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, Backend, BackendError, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim,
-    Release, Released, Renewals, Renewed, SubscribeTo, Subscription, cleanup, renewed_together, retry_transient,
+    AcquireRequest, Acquired, Away, Backend, BackendError, BackendFuture, BackendResult, BoxFuture, Capabilities,
+    Claim, Release, Released, Renewals, Renewed, SubscribeTo, Subscription, cleanup, renewed_together, retry_transient,
 };
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -309,6 +309,7 @@ impl Backend for RedisBackend {
             for renewed in self.renew_batch(&claims, &deadline).await {
                 if renewed? != Renewed::Extended {
                     return Err(BackendError::transient(
+                        Away::No,
                         "the call lost one of its locks before it had acquired all of them; try again",
                     ));
                 }

@@ -21,7 +21,7 @@ use super::key_names::KeyNames;
 use super::reply::{text, unexpected};
 use super::scripts::{DELETE_PROBES, RENEW};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture};
+use crate::backend::{Applied, Away, BackendError, BackendFuture, BackendResult, BoxFuture};
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
@@ -288,10 +288,13 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
     // calls the `redis_mode` field `server_mode`.
     if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
         // The error is transient, because the replica may become the master.
-        return Err(BackendError::transient(format!(
-            "the Redis server at {server} is a replica; connect to the master, or use a Sentinel URL such as \
+        return Err(BackendError::transient(
+            Away::Refusing,
+            format!(
+                "the Redis server at {server} is a replica; connect to the master, or use a Sentinel URL such as \
              `redis+sentinel://host:port,host:port/service`"
-        )));
+            ),
+        ));
     }
     match info.get("maxmemory_policy") {
         Some("noeviction") => {}

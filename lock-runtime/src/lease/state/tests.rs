@@ -6,7 +6,7 @@ use tokio::time::advance;
 
 use super::*;
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, Renewed};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind, BackendResult, Renewed};
 use crate::background::clock::Clock;
 use crate::manager::mock_backend::{MockBackend, ms, unknown, unwatched};
 use crate::options::{CallOptions, ResolvedOptions};
@@ -46,12 +46,7 @@ fn now() -> BootInstant {
 }
 
 fn failure(kind: BackendErrorKind) -> BackendResult<Renewed> {
-    Err(BackendError {
-        kind,
-        applied: Applied::Unknown,
-        reason: "no reply".to_owned(),
-        source: None,
-    })
+    Err(BackendError::new(kind, Away::No, Applied::Unknown, "no reply"))
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,6 +7,7 @@
 //! [`Dispatcher::poll_events`] handles the replies and logins.
 
 use std::future::poll_fn;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
@@ -270,6 +271,7 @@ impl Dispatcher {
             session::Event::Reply(statement, reply) => {
                 // Even an error shows that the session is not silent.
                 self.entries[owner].recovery = None;
+                self.connector.replies.fetch_add(1, Ordering::Relaxed);
                 match reply {
                     Ok(replies) => self.on_success(owner, statement, replies),
                     Err(error) => self.on_failure(owner, statement, error),

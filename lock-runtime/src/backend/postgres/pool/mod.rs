@@ -29,7 +29,6 @@ use self::queue::Queued;
 use super::connection::Connection;
 use super::connector::Connector;
 use super::error::{no_reply, unreadable_reply};
-use super::hosts::Hosts;
 use super::json;
 use super::statements::Encoded;
 use crate::backend::{Applied, BackendResult, runtime_ended};
@@ -60,7 +59,7 @@ pub(super) enum Kind {
 /// A handle to await the reply to a request that is queued in a [`Pool`] or running on the
 /// server.
 pub(crate) struct PendingReply {
-    hosts: Arc<Hosts>,
+    connector: Arc<Connector>,
     deadline: Deadline,
     /// See [`Queued::is_taken`].
     is_taken: Arc<AtomicBool>,
@@ -96,7 +95,7 @@ impl Pool {
         };
         requests.send(request).map_err(|_| runtime_ended())?;
         Ok(PendingReply {
-            hosts: Arc::clone(&self.connector.hosts),
+            connector: Arc::clone(&self.connector),
             deadline,
             is_taken,
             reply,
@@ -129,14 +128,11 @@ impl PendingReply {
         if let Ok(Ok(reply)) = self.deadline.limit(&mut self.reply).await {
             return json::decode(reply?).ok_or_else(unreadable_reply);
         }
-        if !self.withdraw() {
-            return Err(no_reply(Applied::Unknown));
+        if self.withdraw() {
+            Err(self.connector.not_sent())
+        } else {
+            Err(no_reply(Applied::Unknown))
         }
-        let mut failure = no_reply(Applied::NotSent);
-        if let Some(reason) = self.hosts.reason_for_delay() {
-            failure.reason = reason;
-        }
-        Err(failure)
     }
 
     /// Cancels the request if it is still unsent. Returns false if it is too late.

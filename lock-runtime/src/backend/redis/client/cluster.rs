@@ -20,7 +20,9 @@ use super::hash_slot::SLOTS;
 use super::replication::ReplicatedServer;
 use super::reply::{self, field};
 use super::script::ScriptCall;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
+use crate::backend::{
+    Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT,
+};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::sync::Mutex;
 
@@ -99,7 +101,7 @@ impl Cluster {
         loop {
             let (node, version) = match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
                 Ok(Ok(found)) => found,
-                Ok(Err(failure)) if failure.kind == BackendErrorKind::Permanent || !can_wait(deadline) => {
+                Ok(Err(failure)) if !failure.is_away() || !can_wait(deadline) => {
                     return Err(failure.into());
                 }
                 Ok(Err(_)) => {
@@ -127,9 +129,9 @@ impl Cluster {
                 }
                 Err(CommandError::Ask(address)) => ask_address = Some(address),
                 // A failover may be in progress, or the slot may have a new master. Refresh the
-                // slot map and retry, unless the error is permanent or there is no time to wait.
+                // slot map and retry, unless the error is a mistake or there is no time to wait.
                 Err(CommandError::Unavailable(failure)) => {
-                    if failure.kind == BackendErrorKind::Permanent || !can_wait(deadline) {
+                    if !failure.is_away() || !can_wait(deadline) {
                         self.refresh_in_background(version, deadline);
                         return Err(CommandError::Unavailable(failure));
                     }
@@ -233,10 +235,13 @@ impl ClusterShared {
         }
         self.read_slots(deadline).await?;
         self.map.lock().node_for_slot(slot).ok_or_else(|| {
-            BackendError::transient(format!(
-                "no Redis Cluster node owns hash slot {slot}; run CLUSTER INFO to check whether the cluster is \
+            BackendError::transient(
+                Away::Refusing,
+                format!(
+                    "no Redis Cluster node owns hash slot {slot}; run CLUSTER INFO to check whether the cluster is \
                  down or still being set up"
-            ))
+                ),
+            )
         })
     }
 
@@ -253,10 +258,13 @@ impl ClusterShared {
             .filter(|(host, _)| !is_unnamed(host.as_bytes()))
             .and_then(|(host, port)| Some((host, port.parse().ok()?)))
             .ok_or_else(|| {
-                BackendError::transient(format!(
-                    "a Redis Cluster node advertises the invalid address `{address}`; check \
+                BackendError::transient(
+                    Away::No,
+                    format!(
+                        "a Redis Cluster node advertises the invalid address `{address}`; check \
                      `cluster-preferred-endpoint-type` and `cluster-announce-*` on the nodes"
-                ))
+                    ),
+                )
             })?;
         let seed = self.seeds.first().ok_or_else(no_node)?;
         let endpoint = seed.with_address(host, port, NamedBy::Cluster);
@@ -456,6 +464,7 @@ async fn retry_delay(deadline: &Deadline) {
 
 fn no_node() -> BackendError {
     BackendError::transient(
+        Away::Silent,
         "no Redis Cluster node replied; check that the nodes are running and reachable from this host",
     )
 }

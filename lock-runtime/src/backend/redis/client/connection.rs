@@ -16,7 +16,7 @@ use super::error::{CLUSTER_NODE, classify, code, no_reply};
 use super::multiplexer::Multiplexer;
 use super::reply;
 use super::script::{ScriptCall, SentScripts};
-use crate::backend::{Applied, BackendError, BackendResult, admit};
+use crate::backend::{Applied, Away, BackendError, BackendResult, admit};
 use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, MIN_STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
@@ -125,7 +125,7 @@ impl Connection {
 
     /// Waits until an acquire may be sent. Keep the permit until its reply has arrived.
     pub(crate) async fn admit(&self, deadline: &Deadline) -> BackendResult<SemaphorePermit<'_>> {
-        admit(&self.state.acquires, deadline).await
+        admit(&self.state.acquires, || self.progress(), deadline).await
     }
 
     /// Returns how many replicas have confirmed all writes on this connection so far. Concurrent
@@ -342,6 +342,7 @@ impl From<CommandError> for BackendError {
                 failure
             }
             CommandError::NoScript => Self::transient(
+                Away::No,
                 "the Redis server replied NOSCRIPT (unknown script) even after this client resent the script; try \
                  again",
             ),

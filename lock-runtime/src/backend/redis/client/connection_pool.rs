@@ -25,7 +25,7 @@ use super::error::no_reply;
 use super::multiplexer::Multiplexer;
 use super::{url, version};
 use crate::backend::net::resolver::Resolver;
-use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
+use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
 use crate::background::latency::{MAX_STALL_TIMEOUT, STALL_GRACE};
 use crate::background::runtime::{Deadline, RuntimeRef};
@@ -56,9 +56,8 @@ pub(crate) struct ConnectionsShared {
     /// Held while connecting, so that concurrent callers open only one connection. It is a tokio
     /// mutex because it is held across awaits.
     connecting: Arc<tokio::sync::Mutex<()>>,
-    /// The error of the last connection attempt, reported to callers that time out while
-    /// connecting.
-    last_error: Mutex<Option<String>>,
+    /// When and why the last connection attempt has failed, unless one has succeeded since.
+    last_error: Mutex<Option<(BootInstant, BackendError)>>,
 }
 
 impl Connections {
@@ -116,9 +115,17 @@ impl ConnectionsShared {
     }
 
     async fn connect(self: &Arc<Self>) -> BackendResult<Connection> {
+        let began = self.now();
         let guard = Arc::clone(&self.connecting).lock_owned().await;
         if let Some(connection) = self.current_connection() {
             return Ok(connection);
+        }
+        // Callers that each repeated a refused login would queue up, and time out.
+        if let Some((failed_at, failure)) = &*self.last_error.lock()
+            && *failed_at > began
+            && !failure.is_away()
+        {
+            return Err(failure.without_source());
         }
         let background = self.background.get().ok_or_else(runtime_ended)?;
         let connecting = background.spawn(Arc::clone(self).connect_and_keep(guard).with_current_subscriber());
@@ -142,7 +149,10 @@ impl ConnectionsShared {
             connection = self.after_recovery(|| self.current_connection()) => return Ok(connection),
             result = open => result,
         };
-        *self.last_error.lock() = result.as_ref().err().map(|failure| failure.reason.clone());
+        *self.last_error.lock() = match &result {
+            Ok(_) => None,
+            Err(failure) => Some((self.now(), failure.without_source())),
+        };
         let connection = result?;
         *self.current.lock() = Some(connection.clone());
         if self.was_connected.swap(true, Ordering::Relaxed) {
@@ -223,13 +233,20 @@ impl ConnectionsShared {
         }
     }
 
+    /// Builds the error of a caller that has timed out behind a connection attempt, which will
+    /// probably end as the last one has.
     fn connect_timeout(&self) -> BackendError {
-        let failure = no_reply("connecting to", Applied::NotSent);
-        let last_error = self.last_error.lock().clone();
-        BackendError {
-            reason: self.resolver.slow_lookup().or(last_error).unwrap_or(failure.reason),
-            ..failure
+        let mut failure = no_reply("connecting to", Applied::NotSent);
+        if let Some((_, last)) = &*self.last_error.lock() {
+            failure.reason.clone_from(&last.reason);
+            if !last.is_away() {
+                failure.away = Away::No;
+            }
         }
+        if let Some(reason) = self.resolver.slow_lookup() {
+            failure.reason = reason;
+        }
+        failure
     }
 
     /// Verifies the server with `ServerLocator::check_server` and detects its version, in one

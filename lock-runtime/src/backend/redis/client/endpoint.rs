@@ -20,7 +20,9 @@ use crate::backend::net::resolver::Resolver;
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
 use crate::backend::net::tls::{self, TlsClient};
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, with_cause};
+use crate::backend::{
+    Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, with_cause,
+};
 
 /// The timeout for opening a connection, including the handshake. An operation with a shorter
 /// timeout fails earlier, but the connection is still opened for the next operation.
@@ -163,14 +165,23 @@ impl Endpoint {
         };
         let handshake = async {
             let secured = tls.connect(host, stream).await;
-            secured.map_err(|error| self.connect_failure(origin, tls::advice(&error).unwrap_or("TLS failed"), error))
+            secured.map_err(|error| match tls::advice(&error) {
+                Some(advice) => BackendError {
+                    away: Away::No,
+                    ..self.connect_failure(origin, advice, error)
+                },
+                None => self.connect_failure(origin, "TLS failed", error),
+            })
         };
         let on_timeout = || {
-            BackendError::transient(format!(
-                "cannot connect to {}: the server did not reply to the TLS handshake; if it does not use TLS on this \
+            BackendError::transient(
+                Away::Silent,
+                format!(
+                    "cannot connect to {}: the server did not reply to the TLS handshake; if it does not use TLS on this \
                  port, begin the URL with `redis` instead of `rediss`",
-                self.address
-            ))
+                    self.address
+                ),
+            )
         };
         with_deadline(deadline, handshake, on_timeout).await
     }
@@ -222,16 +233,9 @@ impl Endpoint {
     }
 
     fn connect_failure(&self, origin: &str, what: &str, error: impl Error + Send + Sync + 'static) -> BackendError {
-        BackendError {
-            kind: BackendErrorKind::Transient,
-            applied: Applied::No,
-            reason: format!(
-                "cannot connect to {}: {}{origin}",
-                self.address,
-                with_cause(what, &error)
-            ),
-            source: Some(Box::new(error)),
-        }
+        let cause = with_cause(what, &error);
+        let reason = format!("cannot connect to {}: {cause}{origin}", self.address);
+        BackendError::transient(Away::Unreachable, reason).with_source(error)
     }
 
     fn login_failure(&self, error: RedisError) -> BackendError {
@@ -244,6 +248,7 @@ impl Endpoint {
             credentials.refused();
             // Retryable, because the `credentials` callback may return a valid login next time.
             failure.kind = BackendErrorKind::Transient;
+            failure.away = Away::Unreachable;
             failure.reason += "; check the user and password that the `credentials` callback returns";
         }
         failure

@@ -1,12 +1,12 @@
-//! Classifies errors of the `redis` crate: was the command applied, and can another attempt
-//! succeed?
+//! Classifies errors of the `redis` crate: can another attempt succeed, is the server away, and
+//! was the command applied?
 
 use std::error::Error;
 use std::sync::Arc;
 
 use redis::{ErrorKind, RedisError};
 
-use crate::backend::{Applied, BackendError, BackendErrorKind, with_cause};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind, with_cause};
 
 /// The advice for a missing ACL permission. It lists the commands, because the server does not
 /// always say which one it denied to a script.
@@ -22,8 +22,12 @@ pub(super) const CLUSTER_NODE: &str =
     "the server is a Redis Cluster node; connect with `redis+cluster://host:port,host:port`";
 
 pub(crate) fn classify(error: RedisError) -> BackendError {
-    let (kind, applied, advice) = classify_parts(&error);
-    let reason = match tls_advice(&error) {
+    let (kind, mut away, applied, advice) = classify_parts(&error);
+    let tls_advice = tls_advice(&error);
+    if tls_advice.is_some() {
+        away = Away::No;
+    }
+    let reason = match tls_advice {
         Some(advice) => with_cause(advice, &error),
         None if advice == PERMISSIONS => match denied_command(&error) {
             Some(command) => format!("the Redis user lacks a permission to run {command} ({error}); {advice}"),
@@ -35,12 +39,7 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         None if advice == REFUSED => format!("{advice}: {error}"),
         None => format!("{advice} ({error})"),
     };
-    BackendError {
-        kind,
-        applied,
-        reason,
-        source: Some(Box::new(error)),
-    }
+    BackendError::new(kind, away, applied, reason).with_source(error)
 }
 
 /// Returns the text of `error` without the key or channel that it denies. The text is logged, and
@@ -78,7 +77,7 @@ pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
     };
     // `ErrorKind::AuthenticationFailed` is not enough: the `redis` crate uses it for every error
     // reply to AUTH, even that of a server at `maxclients`.
-    let (_, _, advice) = classify_parts(error);
+    let (.., advice) = classify_parts(error);
     error.code() == Some("NOAUTH") || advice == LOGIN_REFUSED
 }
 
@@ -111,41 +110,51 @@ pub(crate) fn add_address(reason: String, address: &str) -> String {
 pub(crate) fn no_reply(doing: &str, applied: Applied) -> BackendError {
     BackendError::new(
         BackendErrorKind::Transient,
+        Away::Silent,
         applied,
         format!("timed out while {doing} the Redis server; check the server's load and the network"),
     )
 }
 
-fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static str) {
+fn classify_parts(error: &RedisError) -> (BackendErrorKind, Away, Applied, &'static str) {
     use Applied::{No, Unknown};
     use BackendErrorKind::{Permanent, Transient, WrongType};
 
     if error.is_connection_refusal() {
         let advice = "nothing is listening at the configured address; check that the Redis server is running";
-        return (Transient, No, advice);
+        return (Transient, Away::Unreachable, No, advice);
     }
     // The redis crate recognizes a missing HELLO only in the wording of Redis 6.2, and then drops
     // the reply.
     if error.kind() == ErrorKind::RESP3NotSupported || detail_contains(error, "unknown command 'HELLO'") {
         let advice = "the Redis server does not support RESP3; remove `protocol` from the URL";
-        return (Permanent, No, advice);
+        return (Permanent, Away::No, No, advice);
     }
     if detail_contains(error, "unknown command") {
-        return (Permanent, No, unknown_command(error));
+        return (Permanent, Away::No, No, unknown_command(error));
     }
     if detail_contains(error, "max number of clients") {
         let advice = "the Redis server has reached `maxclients`; raise it, or close idle connections";
-        return (Transient, No, advice);
+        return (Transient, Away::Refusing, No, advice);
+    }
+    if detail_contains(error, "cluster support disabled") {
+        let advice = "the server is no Redis Cluster node; connect with `redis://host:port`";
+        return (Permanent, Away::No, No, advice);
     }
     // Before 1.8.5, the `redis` crate drops the reply to AUTH, so the error has no code.
     if error.kind() == ErrorKind::AuthenticationFailed && matches!(code(error), None | Some(ERR)) {
-        return (Permanent, No, LOGIN_REFUSED);
+        return (Permanent, Away::No, No, LOGIN_REFUSED);
     }
     let Some(code) = code(error) else {
         return match error.kind() {
-            ErrorKind::InvalidClientConfig => (Permanent, No, "the connection settings are invalid"),
+            ErrorKind::InvalidClientConfig => (Permanent, Away::No, No, "the connection settings are invalid"),
             // The outcome is unknown: the error is the same whether or not the command was sent.
-            _ => (Transient, Unknown, "the connection to the Redis server broke"),
+            _ => (
+                Transient,
+                Away::Unreachable,
+                Unknown,
+                "the connection to the Redis server broke",
+            ),
         };
     };
     let advice = match code {
@@ -172,16 +181,27 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         }
         "MISCONF" => "the Redis server refuses writes, because it cannot save to its disk; check the server's log",
         "BUSY" => "the Redis server is blocked by a long-running script",
-        _ => return (Transient, applied_of_unknown(error), REFUSED),
+        _ if lacks_upstream(error) => return (Transient, Away::Unreachable, Unknown, REFUSED),
+        _ => return (Transient, Away::No, applied_of_unknown(error), REFUSED),
     };
-    let kind = match code {
-        "NOPERM" | "MOVED" | "ASK" | "CROSSSLOT" | "NOAUTH" | "WRONGPASS" => Permanent,
-        "WRONGTYPE" => WrongType,
-        _ => Transient,
+    let (kind, away) = match code {
+        "NOPERM" | "MOVED" | "ASK" | "CROSSSLOT" | "NOAUTH" | "WRONGPASS" => (Permanent, Away::No),
+        "WRONGTYPE" => (WrongType, Away::No),
+        "TRYAGAIN" => (Transient, Away::No),
+        _ => (Transient, Away::Refusing),
     };
     // An error reply means that nothing was applied: our scripts undo their writes before they
     // return one.
-    (kind, No, advice)
+    (kind, away, No, advice)
+}
+
+/// Returns true if a proxy says that it cannot reach its server, as Envoy does with "no upstream
+/// host" and "upstream failure". Those replies have no code, so their first word counts as one.
+fn lacks_upstream(error: &RedisError) -> bool {
+    matches!(
+        (error.code(), error.detail()),
+        (Some("no"), Some("upstream host")) | (Some("upstream"), Some("failure"))
+    )
 }
 
 /// Returns the code of an error reply, or `None` if the error is not a reply from the server.
@@ -235,14 +255,61 @@ fn detail_contains(error: &RedisError, what: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn server(code: &str) -> RedisError {
-        redis::make_extension_error(code.to_owned(), None)
+    /// Parses an error reply.
+    fn reply(line: &str) -> RedisError {
+        let reply = redis::parse_redis_value(format!("-{line}\r\n").as_bytes()).unwrap();
+        reply.extract_error().unwrap_err()
+    }
+
+    fn io(kind: std::io::ErrorKind) -> RedisError {
+        std::io::Error::from(kind).into()
     }
 
     #[test]
-    fn error_reply_means_not_applied() {
-        for code in ["OOM", "NOREPLICAS", "MISCONF", "BUSY", "NOAUTH", "WRONGTYPE"] {
-            assert_eq!(classify(server(code)).applied, Applied::No, "{code}");
+    #[rustfmt::skip]
+    fn failures_are_classified() {
+        use std::io::ErrorKind::{BrokenPipe, ConnectionRefused};
+
+        use Applied::{No, Unknown};
+        use Away::{Refusing, Unreachable};
+        use BackendErrorKind::{Permanent, Transient, WrongType};
+
+        let client = |kind| RedisError::from((kind, "as the client reports it"));
+        let table = [
+            //                                                        retry      away         applied
+            (io(ConnectionRefused),                                   Transient, Unreachable, No),
+            (io(BrokenPipe),                                          Transient, Unreachable, Unknown),
+            (reply("no upstream host"),                               Transient, Unreachable, Unknown),
+            (reply("upstream failure"),                               Transient, Unreachable, Unknown),
+            (reply("READONLY You can't write"),                       Transient, Refusing,    No),
+            (reply("LOADING Redis is loading"),                       Transient, Refusing,    No),
+            (reply("MASTERDOWN Link with MASTER is down"),            Transient, Refusing,    No),
+            (reply("CLUSTERDOWN The cluster is down"),                Transient, Refusing,    No),
+            (reply("OOM command not allowed"),                        Transient, Refusing,    No),
+            (reply("NOREPLICAS Not enough good replicas"),            Transient, Refusing,    No),
+            (reply("MISCONF Errors writing to the AOF file"),         Transient, Refusing,    No),
+            (reply("BUSY Redis is busy running a script"),            Transient, Refusing,    No),
+            (reply("ERR max number of clients reached"),              Transient, Refusing,    No),
+            (reply("TRYAGAIN Multiple keys request"),                 Transient, Away::No,    No),
+            (reply("ERR user_script:1: a fault script: 62"),          Transient, Away::No,    No),
+            (reply("NEWCODE of a later version, or of a proxy"),      Transient, Away::No,    Unknown),
+            (reply("NOPERM this user has no permissions"),            Permanent, Away::No,    No),
+            (reply("NOAUTH Authentication required"),                 Permanent, Away::No,    No),
+            (reply("WRONGPASS invalid username-password pair"),       Permanent, Away::No,    No),
+            (reply("MOVED 1 host:7000"),                              Permanent, Away::No,    No),
+            (reply("ASK 1 host:7000"),                                Permanent, Away::No,    No),
+            (reply("CROSSSLOT Keys don't hash to the same slot"),     Permanent, Away::No,    No),
+            (reply("ERR unknown command 'HELLO'"),                    Permanent, Away::No,    No),
+            (reply("ERR unknown command 'SENTINEL'"),                 Permanent, Away::No,    No),
+            (reply("ERR This instance has cluster support disabled"), Permanent, Away::No,    No),
+            (client(ErrorKind::RESP3NotSupported),                    Permanent, Away::No,    No),
+            (client(ErrorKind::AuthenticationFailed),                 Permanent, Away::No,    No),
+            (client(ErrorKind::InvalidClientConfig),                  Permanent, Away::No,    No),
+            (reply("WRONGTYPE Operation against a key"),              WrongType, Away::No,    No),
+        ];
+        for (error, kind, away, applied) in table {
+            let failure = classify(error);
+            assert_eq!((failure.kind, failure.away, failure.applied), (kind, away, applied), "{}", failure.reason);
         }
     }
 
@@ -293,18 +360,5 @@ mod tests {
             assert!(text.contains(name) && !text.contains("correct-horse"), "{text}");
             assert!(text.contains("lacks a required command"), "{text}");
         }
-    }
-
-    #[test]
-    fn result_is_unknown_after_proxy_error() {
-        assert_eq!(classify(server("UPSTREAM")).applied, Applied::Unknown);
-    }
-
-    #[test]
-    fn result_is_unknown_after_broken_connection() {
-        let broken = RedisError::from(std::io::Error::from(std::io::ErrorKind::BrokenPipe));
-        assert_eq!(classify(broken).applied, Applied::Unknown);
-        let refused = RedisError::from(std::io::Error::from(std::io::ErrorKind::ConnectionRefused));
-        assert_eq!(classify(refused).applied, Applied::No);
     }
 }

@@ -13,7 +13,7 @@ use super::endpoint::ServerLocator;
 use super::reply;
 use super::script::ScriptCall;
 use crate::backend::net::resolver::Resolver;
-use crate::backend::{Applied, BackendError, BackendErrorKind};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
 /// A server and its replicas. Connects on the first request.
@@ -78,7 +78,9 @@ impl ReplicatedServer {
                 "the lock was not acquired, because too few replicas confirmed it in time ({count} confirmed, \
                  `min_replicas` is {wanted}); check that the replicas are reachable"
             );
-            return Err(BackendError::new(BackendErrorKind::Unconfirmed, Applied::Unknown, reason).into());
+            return Err(
+                BackendError::new(BackendErrorKind::Unconfirmed, Away::Refusing, Applied::Unknown, reason).into(),
+            );
         }
         Ok(reply)
     }

@@ -22,7 +22,9 @@ use super::multiplexer::Multiplexer;
 use super::reply::{text, unexpected};
 use super::url::{self, Sentinel};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT, invalid};
+use crate::backend::{
+    Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, Cause, REPLY_TIMEOUT, invalid,
+};
 use crate::background::runtime::boxed;
 use crate::error::LockError;
 use crate::sync::Mutex;
@@ -93,10 +95,10 @@ impl Sentinels {
         let query = |sentinel| query_master(sentinel, &self.service);
         let mut replies: FuturesUnordered<_> = self.sentinels.iter().map(query).collect();
         let mut votes: HashMap<Option<(String, u16)>, usize> = HashMap::new();
-        let mut last = None;
+        let mut failures = Vec::new();
         while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
             match reply {
-                Err(failure) => last = Some(failure),
+                Err(failure) => failures.push(failure),
                 Ok(reply) => {
                     deadline = deadline.min(Instant::now() + LATE_VOTE_TIMEOUT);
                     let count = votes.entry(reply).or_default();
@@ -110,32 +112,44 @@ impl Sentinels {
         let known = votes.iter().filter(|(reply, _)| reply.is_some());
         match known.max_by_key(|(_, count)| **count) {
             Some((Some(address), _)) => Ok(address.clone()),
-            _ if votes.is_empty() => {
-                let last = last.unwrap_or_else(|| no_reply("connecting to", Applied::NotSent));
-                let addresses = self.addresses();
-                let reason = if is_login_refused(&last) {
-                    format!(
-                        "could not log in to the sentinels ({addresses}); put their login in the URL as \
-                         `?sentinel_user=…&sentinel_password=…`"
-                    )
-                } else {
-                    let hint = self.master.scheme_hint(&last);
-                    format!(
-                        "could not query any of the sentinels ({addresses}); last error: {}{hint}",
-                        last.reason
-                    )
-                };
-                Err(BackendError {
-                    source: last.source,
-                    ..BackendError::transient(reason)
-                })
-            }
-            _ => Err(BackendError::permanent(format!(
-                "the sentinels ({}) do not monitor a master named `{}`; use the name from the `sentinel monitor` \
-                 line of their configuration",
-                self.addresses(),
-                self.service
-            ))),
+            _ if votes.is_empty() => Err(self.no_vote(failures)),
+            _ => Err(BackendError {
+                cause: Some(Cause::UnknownService),
+                ..BackendError::permanent(format!(
+                    "the sentinels ({}) do not monitor a master named `{}`; use the name from the `sentinel monitor` \
+                     line of their configuration",
+                    self.addresses(),
+                    self.service
+                ))
+            }),
+        }
+    }
+
+    /// Builds the error for a lookup in which each sentinel has failed or stayed silent.
+    fn no_vote(&self, mut failures: Vec<BackendError>) -> BackendError {
+        let mistake = failures.iter().position(|failure| !failure.is_away());
+        let last = match mistake {
+            Some(index) => Some(failures.swap_remove(index)),
+            None => failures.pop(),
+        };
+        let last = last.unwrap_or_else(|| no_reply("connecting to", Applied::NotSent));
+        let addresses = self.addresses();
+        let reason = if is_login_refused(&last) {
+            format!(
+                "could not log in to the sentinels ({addresses}); put their login in the URL as \
+                 `?sentinel_user=…&sentinel_password=…`"
+            )
+        } else {
+            let hint = self.master.scheme_hint(&last);
+            format!(
+                "could not query any of the sentinels ({addresses}); last error: {}{hint}",
+                last.reason
+            )
+        };
+        // Another sentinel may come back, so a retry may help even after a mistake.
+        BackendError {
+            source: last.source,
+            ..BackendError::transient(last.away, reason)
         }
     }
 
@@ -198,10 +212,13 @@ impl ServerLocator for SentinelLocator {
             };
             match role.as_deref() {
                 Some("master") => Ok(()),
-                _ => Err(BackendError::transient(format!(
-                    "the sentinels report {} as the master, but it is a replica; a failover may be in progress",
-                    endpoint.address()
-                ))),
+                _ => Err(BackendError::transient(
+                    Away::Refusing,
+                    format!(
+                        "the sentinels report {} as the master, but it is a replica; a failover may be in progress",
+                        endpoint.address()
+                    ),
+                )),
             }
         })
     }
@@ -214,7 +231,7 @@ impl ServerLocator for SentinelLocator {
 /// Queries one sentinel for the master's address. `sentinel` has one endpoint for each login to
 /// try. Returns `None` if the sentinel does not know the service.
 async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Option<(String, u16)>> {
-    let mut last = BackendError::transient("");
+    let mut last = BackendError::transient(Away::No, "");
     for endpoint in sentinel {
         match query_endpoint(endpoint, service).await {
             // A permanent failure may mean that the sentinel refused this login. Try the next

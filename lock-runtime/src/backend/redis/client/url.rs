@@ -10,7 +10,7 @@ use url::{Host, Url};
 use super::endpoint::{Address, Endpoint, NamedBy};
 use super::error::{add_address, is_login_refused, redis_error};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{Applied, BackendError, BackendErrorKind, invalid};
+use crate::backend::{Applied, BackendError, Cause, invalid};
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 6379;
@@ -237,27 +237,16 @@ pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
     }
 }
 
-fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
-    let (reason, source) = match error {
-        LockError::Unavailable { reason, source, .. } => {
-            (reason, source.and_then(|source| std::sync::Arc::into_inner(source.0)))
-        }
-        error => (error.to_string(), Some(error.into())),
-    };
-    BackendError {
-        kind,
-        applied: Applied::No,
-        reason,
-        source,
-    }
+/// Builds the error for a wrong part of the URL. [`into_connect_error`] returns its source.
+fn wrong_url(error: LockError) -> BackendError {
+    BackendError::permanent(error.to_string()).with_source(error)
 }
 
 /// Builds the error for a failed lookup of the server's address. If the sentinels do not know the
 /// service, the error blames the service name in the URL.
 pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
-    let kind = failure.kind;
-    if kind == BackendErrorKind::Permanent && failure.reason.contains("do not monitor a master") {
-        return to_failure(kind, invalid("service", failure.reason));
+    if failure.cause == Some(Cause::UnknownService) {
+        return wrong_url(invalid("service", failure.reason));
     }
     BackendError {
         applied: Applied::No,
@@ -268,53 +257,8 @@ pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
 /// Builds the error for an operation that failed to connect, naming the part of the URL that caused
 /// the failure.
 pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint) -> BackendError {
-    to_failure(failure.kind, name_url_part(failure, endpoint))
-}
-
-fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
-    let address = endpoint.address();
-    let missing = || {
-        let reason = format!("the server at {address} requires a password; add it to the URL");
-        invalid("password", reason)
-    };
-    // The URL is not at fault if the login comes from the `credentials` callback.
-    if is_login_refused(&failure) && endpoint.credentials.is_none() {
-        if endpoint.login.password().is_none() {
-            return missing();
-        }
-        let user = endpoint.login.username().unwrap_or("default");
-        let reason = format!(
-            "the server at {address} rejected the login of user `{user}`; check the user and password, or remove them \
-             if the server requires no password"
-        );
-        return invalid("password", reason);
-    }
-    if failure.reason.contains("are the same server") {
-        return invalid("host and port", failure.reason);
-    }
-    if failure.reason.contains("refused to switch database") {
-        // Blame the URL only if the reply is about the login, the database or SELECT. A server that
-        // is busy with a script refuses SELECT too.
-        let reply = redis_error(&failure).and_then(redis::RedisError::detail);
-        let reply = reply.unwrap_or_default().to_lowercase();
-        if reply.contains("authentication required") {
-            return missing();
-        }
-        if reply.contains("permission") {
-            return invalid(
-                "database",
-                "the Redis user lacks permission for SELECT; grant `+select`, or remove the database number from the \
-                 URL",
-            );
-        }
-        if reply.contains("db index") {
-            let reason = format!("the server at {address} refused to select this database; check that it exists");
-            return invalid("database", reason);
-        }
-        if reply.contains("select") {
-            let reason = format!("the server at {address} does not support SELECT; remove the database number");
-            return invalid("database", reason);
-        }
+    if let Some(error) = wrong_part(&failure, endpoint) {
+        return wrong_url(error);
     }
     let mut hint = endpoint.scheme_hint(&failure).to_owned();
     let is_closed = redis_error(&failure).is_some_and(redis::RedisError::is_connection_dropped);
@@ -331,5 +275,60 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
     if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
         hint += " or may require a password";
     }
-    LockError::backend(None, add_address(failure.reason, &address) + &hint, failure.source)
+    BackendError {
+        applied: Applied::No,
+        reason: add_address(failure.reason, &endpoint.address()) + &hint,
+        ..failure
+    }
+}
+
+fn wrong_part(failure: &BackendError, endpoint: &Endpoint) -> Option<LockError> {
+    let address = endpoint.address();
+    let missing = || {
+        let reason = format!("the server at {address} requires a password; add it to the URL");
+        invalid("password", reason)
+    };
+    // The URL is not at fault if the login comes from the `credentials` callback.
+    if is_login_refused(failure) && endpoint.credentials.is_none() {
+        if endpoint.login.password().is_none() {
+            return Some(missing());
+        }
+        let user = endpoint.login.username().unwrap_or("default");
+        let reason = format!(
+            "the server at {address} rejected the login of user `{user}`; check the user and password, or remove them \
+             if the server requires no password"
+        );
+        return Some(invalid("password", reason));
+    }
+    #[cfg(feature = "redlock")]
+    if failure.cause == Some(Cause::DuplicateServer) {
+        return Some(invalid("host and port", &failure.reason));
+    }
+    // Blame the URL only if the reply is about the login, the database or SELECT. A server that is
+    // busy with a script refuses SELECT too.
+    let reply = reply_to_select(redis_error(failure)?)?.to_lowercase();
+    if reply.contains("authentication required") {
+        return Some(missing());
+    }
+    let reason = if reply.contains("permission") {
+        "the Redis user lacks permission for SELECT; grant `+select`, or remove the database number from the URL"
+            .to_owned()
+    } else if reply.contains("db index") {
+        format!("the server at {address} refused to select this database; check that it exists")
+    } else if reply.contains("select") {
+        format!("the server at {address} does not support SELECT; remove the database number")
+    } else {
+        return None;
+    };
+    Some(invalid("database", reason))
+}
+
+/// Returns the server's reply if it has refused the SELECT of a login. The `redis` crate tells that
+/// only by its description.
+fn reply_to_select(error: &redis::RedisError) -> Option<&str> {
+    if error.to_string().contains("refused to switch database") {
+        error.detail()
+    } else {
+        None
+    }
 }

@@ -10,7 +10,7 @@ use super::reply::repair_status;
 use super::scripts::REPAIR;
 use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::client::topology::Topology;
-use crate::backend::{BackendError, BackendResult};
+use crate::backend::{Away, BackendError, BackendResult};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
 /// How many repair script calls are pipelined, to hide network latency. The number is small,
@@ -49,6 +49,7 @@ impl RedisJobBackend {
         match deadline.limit(self.repair_failure.lock()).await {
             Ok(failure) => failure.as_ref().map_or(Ok(()), |failure| Err(failure.without_source())),
             Err(_) => Err(BackendError::transient(
+                Away::No,
                 "the job queue is being repaired because Redis evicted some of its keys; retry later, and set \
                  `maxmemory-policy noeviction` on the server",
             )),

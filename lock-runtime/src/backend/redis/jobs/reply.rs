@@ -14,7 +14,7 @@ use crate::backend::jobs::{
     Cancellation, DeadJob, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, PollDuty,
     SettleReply, UnsupportedJob,
 };
-use crate::backend::{Applied, BackendError, BackendErrorKind};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind};
 
 /// Builds the error for an unexpected reply. Omits the reply, which may be megabytes of user data.
 pub(super) fn unexpected(script: &str) -> BackendError {
@@ -22,7 +22,7 @@ pub(super) fn unexpected(script: &str) -> BackendError {
         "the job queue script `{script}` returned an unexpected reply; check whether another program writes to the \
          queue's Redis keys"
     );
-    BackendError::new(BackendErrorKind::Permanent, Applied::Unknown, reason)
+    BackendError::new(BackendErrorKind::Permanent, Away::No, Applied::Unknown, reason)
 }
 
 /// Parses a repair status. `None` means that the queue is intact and the operation ran.

@@ -17,7 +17,9 @@ use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::release::Wake;
-use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Fences};
+use crate::backend::{
+    Acquired, AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Fences,
+};
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 
@@ -201,15 +203,18 @@ fn above(fence: Fence) -> Fence {
 }
 
 fn late_vote() -> BackendError {
-    BackendError::unknown("a Redlock server did not reply in time")
+    BackendError::unknown(Away::Silent, "a Redlock server did not reply in time")
 }
 
 fn lock_lost() -> BackendError {
-    BackendError::unknown("a Redlock server does not hold this call's lock")
+    BackendError::unknown(Away::No, "a Redlock server does not hold this call's lock")
 }
 
 fn token_reached() -> BackendError {
-    BackendError::unknown("this call's fencing token was discarded, because it might not be unique")
+    BackendError::unknown(
+        Away::No,
+        "this call's fencing token was discarded, because it might not be unique",
+    )
 }
 
 /// Returns the error for a vote in which no claim won a majority. The caller retries after a random
@@ -220,7 +225,7 @@ fn split_vote(failures: &[BackendError]) -> BackendError {
         "the lock is already taken on some of the Redlock servers, so this call did not get a \
         majority{errors}"
     );
-    BackendError::new(BackendErrorKind::Split, Applied::Unknown, reason)
+    BackendError::new(BackendErrorKind::Split, Away::No, Applied::Unknown, reason)
 }
 
 #[cfg(test)]

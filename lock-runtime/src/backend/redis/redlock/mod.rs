@@ -87,8 +87,8 @@ use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::wake_subscribers::Notifier;
 use crate::backend::{
-    AcquireRequest, Acquired, Applied, Backend, BackendError, BackendErrorKind, BackendFuture, BoxFuture, Capabilities,
-    Claim, Release, Released, Renewals, SubscribeTo, Subscription, invalid, renewed_together,
+    AcquireRequest, Acquired, Applied, Away, Backend, BackendError, BackendErrorKind, BackendFuture, BoxFuture,
+    Capabilities, Claim, Release, Released, Renewals, SubscribeTo, Subscription, invalid, renewed_together,
 };
 use crate::background::clock::Clock;
 use crate::background::join_all::join_all;
@@ -280,10 +280,32 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     } else {
         Applied::Unknown
     };
-    BackendError {
-        kind,
-        applied,
-        reason: format!("too few Redlock servers {doing}{errors}"),
-        source: failures.into_iter().find_map(|failure| failure.source),
+    let reason = format!("too few Redlock servers {doing}{errors}");
+    let mut failure = BackendError::new(kind, Away::of_all(&failures), applied, reason);
+    failure.source = failures.into_iter().find_map(|failure| failure.source);
+    failure
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[rustfmt::skip]
+    fn missing_majority_is_outage_only_without_mistake() {
+        use Away::{No, Refusing, Silent, Unreachable};
+
+        let table: [(&[Away], Away); 6] = [
+            (&[Refusing, Refusing],       Refusing),
+            (&[Refusing, Unreachable],    Unreachable),
+            (&[Unreachable, Silent],      Silent),
+            (&[Silent, No],               No),
+            (&[No, No, No],               No),
+            (&[],                         No),
+        ];
+        for (each, expected) in table {
+            let failures = each.iter().map(|away| BackendError::transient(*away, "why"));
+            assert_eq!(no_majority(failures.collect(), "replied").away, expected, "{each:?}");
+        }
     }
 }

@@ -289,12 +289,12 @@ mod tests {
     //! Tests of the vote counts, mostly with three or five servers.
 
     use super::*;
-    use crate::backend::{Applied, BackendErrorKind};
+    use crate::backend::{Applied, Away, BackendErrorKind};
 
     const SECOND: Duration = Duration::from_secs(1);
 
     fn failure() -> BackendError {
-        BackendError::new(BackendErrorKind::Transient, Applied::Unknown, "no answer")
+        BackendError::new(BackendErrorKind::Transient, Away::Silent, Applied::Unknown, "no answer")
     }
 
     const PROPOSAL: u64 = 5;

@@ -31,7 +31,7 @@ use crate::backend::redis::millis;
 use crate::backend::redis::scripts::RAISE_FENCE;
 use crate::backend::redis::server_check::ServerInfo;
 use crate::backend::settings::BackendSettings;
-use crate::backend::{BackendError, BackendFuture, BackendResult};
+use crate::backend::{Away, BackendError, BackendFuture, BackendResult, Cause};
 use crate::background::join_all::join_all;
 use crate::sync::Mutex;
 
@@ -216,10 +216,14 @@ impl GuardedServer {
         let names = self.guard.names();
         let (server, own) = read_memory(connection, names).await?;
         if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
-            return Err(BackendError::permanent(format!(
+            let reason = format!(
                 "{address} and {duplicate} are the same server, which would count twice towards a majority; list each \
                  Redlock server once"
-            )));
+            );
+            return Err(BackendError {
+                cause: Some(Cause::DuplicateServer),
+                ..BackendError::permanent(reason)
+            });
         }
         if self.guard.is_operator {
             return Ok(());
@@ -241,7 +245,7 @@ impl GuardedServer {
             );
             let next_check = remaining.min(RETRY_DELAY);
             self.guard.suspend(self.index, next_check, reason.clone());
-            return Err(BackendError::transient(reason));
+            return Err(BackendError::transient(Away::Refusing, reason));
         }
         // Restore the fencing token counter first, because the server may vote as soon as its run
         // id is stored below. `highest` may be too low if the server with the highest counter did
@@ -272,7 +276,7 @@ impl ServerLocator for GuardedServer {
     fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         let suspended = self.guard.suspended.lock()[self.index].clone();
         let endpoint = match suspended {
-            Some((until, reason)) if Instant::now() < until => Err(BackendError::transient(reason)),
+            Some((until, reason)) if Instant::now() < until => Err(BackendError::transient(Away::Refusing, reason)),
             _ => Ok(self.guard.endpoints[self.index].clone()),
         };
         Box::pin(std::future::ready(endpoint))

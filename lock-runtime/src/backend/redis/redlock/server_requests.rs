@@ -11,7 +11,7 @@ use crate::backend::redis::release::{Wake, release_script};
 use crate::backend::redis::reply::{self, remaining, unexpected};
 use crate::backend::redis::scripts::{ACQUIRE_VOTE, RAISE_FENCE};
 use crate::backend::redis::{RedisBackend, millis};
-use crate::backend::{AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Released};
+use crate::backend::{AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Released};
 use crate::fence::Fence;
 
 /// One server's reply to a request for the lock.
@@ -104,6 +104,7 @@ impl RedisBackend {
         let released = || {
             BackendError::new(
                 BackendErrorKind::Withdrawn,
+                Away::No,
                 Applied::No,
                 "the lock request was not sent to this Redlock server, because the caller has already released the \
                  lock or given up",
