@@ -157,6 +157,8 @@ pub struct CallOptions {
     head_start: Duration,
     /// How long the call has waited for the locks of the attributes above this one.
     pub(crate) waited_above: Duration,
+    /// How long it has waited there for an outage of this attribute's backend.
+    pub(crate) outage_above: Duration,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) renew: Renew,
     pub(crate) max_hold: Option<Duration>,
@@ -183,6 +185,7 @@ impl CallOptions {
             wait: None,
             head_start: Duration::ZERO,
             waited_above: Duration::ZERO,
+            outage_above: Duration::ZERO,
             backoff: DEFAULT_BACKOFF,
             renew: Renew::Third,
             max_hold: None,
@@ -374,6 +377,7 @@ pub(crate) struct ResolvedOptions {
     pub(crate) wait: WaitLimits,
     pub(crate) on_unavailable: OnUnavailable,
     pub(crate) waited_above: Duration,
+    pub(crate) outage_above: Duration,
     /// The call is queued as if it had begun this much earlier. This is the age of a job.
     pub(crate) head_start: Duration,
     pub(crate) backoff: (Duration, Duration),
@@ -545,6 +549,7 @@ impl ResolvedOptions {
             wait,
             on_unavailable: options.on_unavailable,
             waited_above: options.waited_above,
+            outage_above: options.outage_above,
             head_start: options.head_start,
             backoff: options.backoff,
             mode,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::circuit_breaker::CircuitBreaker;
 use super::deadlock::DeadlockDetector;
 #[cfg(feature = "once")]
 use super::large_results::LargeResults;
@@ -20,7 +19,6 @@ use crate::lease::release;
 pub(crate) struct Acquirer {
     pub(crate) active_leases: Arc<ActiveLeases>,
     pub(super) queues: Arc<WaitQueues>,
-    pub(super) breaker: Arc<CircuitBreaker>,
     pub(super) deadlocks: Arc<DeadlockDetector>,
     #[cfg(feature = "once")]
     pub(super) large_results: LargeResults,
@@ -33,7 +31,6 @@ impl Acquirer {
         context.capabilities.releases.start(&background);
         let active_leases = Arc::new(ActiveLeases::new(context, background, Arc::clone(&queues) as _));
         Arc::new(Self {
-            breaker: CircuitBreaker::new(Arc::clone(&active_leases)),
             active_leases,
             queues,
             deadlocks: Arc::default(),

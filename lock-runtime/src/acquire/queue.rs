@@ -56,9 +56,16 @@ pub(super) enum LastReply {
         quiet_until: BootInstant,
     },
     Refused(StoredLock, Timing),
-    Failing {
-        since: BootInstant,
+    /// The request that was sent at this time has failed.
+    Failed {
+        sent: BootInstant,
     },
+}
+
+impl LastReply {
+    pub(super) fn is_failure(&self) -> bool {
+        matches!(self, Self::Failed { .. })
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,8 +12,9 @@ use tracing::instrument::WithSubscriber;
 use super::acquirer::Acquirer;
 use super::multi_key;
 use super::queue::CallId;
-use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim};
+use crate::backend::{AcquireRequest, Acquired, Away, BackendError, BackendResult, Claim};
 use crate::background::clock::BootInstant;
+use crate::background::stalls::Timed;
 use crate::background::task::Task;
 use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
@@ -25,10 +26,25 @@ pub(super) struct Request {
     pub(super) acquire: AcquireRequest,
     /// The keys that have refused the call, as indices into the claim's keys.
     pub(super) contended: Vec<usize>,
+    pub(super) sent: BootInstant,
     pub(super) timeout: Duration,
 }
 
-type Output = Option<(BackendResult<Acquired>, BootInstant)>;
+pub(super) enum Failure {
+    Error(BackendError),
+    /// The request has timed out while this process did not run, so it says nothing about the server.
+    Interrupted,
+}
+
+pub(super) type Reply = Result<Acquired, Failure>;
+type Output = Option<(Reply, BootInstant)>;
+
+/// Returns true if a request has timed out, but this process did not run for a good part of its
+/// time.
+pub(super) fn is_interrupted(timed: &Timed<BackendResult<Acquired>>, sent: BootInstant) -> bool {
+    let has_timed_out = timed.output.as_ref().is_err_and(|error| error.away == Away::Silent);
+    has_timed_out && timed.stalled > timed.ended.since(sent) / 3
+}
 
 /// A request that its call waits for. If this is dropped first, later calls learn of the request.
 struct Running<'a> {
@@ -65,13 +81,17 @@ impl Acquirer {
                 acquirer.record_sent(request.call);
             }
             // If a shutdown drops the acquire, the backend releases whatever it locked.
-            let reply = tokio::select! {
+            let timed = tokio::select! {
                 biased;
                 _ = cancelled => return None,
-                reply = acquirer.ask_backend(&request) => reply,
+                timed = acquirer.background().measure_stalls(request.sent, acquirer.ask_backend(&request)) => timed,
             };
-            acquirer.record_stored(request, &reply);
-            Some((reply, acquirer.clock().now()))
+            if is_interrupted(&timed, request.sent) {
+                return Some((Err(Failure::Interrupted), timed.ended));
+            }
+            acquirer.record_outcome(&request, &timed.output, timed.ended);
+            acquirer.record_stored(request, &timed.output);
+            Some((timed.output.map_err(Failure::Error), timed.ended))
         };
         let output = match self.active_leases.start(begin, task.with_current_subscriber()) {
             Task::Done(reply) => return reply,
@@ -106,6 +126,15 @@ impl Acquirer {
                 waiter.claim.record_sent();
             }
         });
+    }
+
+    /// Reports the outcome here, and not in the call, whose caller may poll it much later.
+    fn record_outcome(self: &Arc<Self>, request: &Request, reply: &BackendResult<Acquired>, now: BootInstant) {
+        let keys = request.claim.keys.all();
+        self.context().outages.record(keys, reply, request.sent, now);
+        if reply.as_ref().is_err_and(BackendError::is_away) {
+            self.probe_if_due(request.sent, now);
+        }
     }
 
     /// Records whether the server now stores the claim. Releases the claim if the call has ended.

@@ -6,6 +6,7 @@ use super::grant::Timing;
 use crate::backend::{BackendErrorKind, REPLY_GRACE, REPLY_TIMEOUT};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
+use crate::background::latency::MIN_STALL_TIMEOUT;
 use crate::options::{OnUnavailable, ResolvedOptions, WaitLimits};
 
 /// How long a call retries failed requests if it does not wait, or may run without its lock. Such a
@@ -14,6 +15,17 @@ const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
 const SHORTEST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
 
+/// Returns how long a healthy server may take to reply, allowing for several round trips.
+pub(super) fn reply_grace(latency: Duration) -> Duration {
+    REPLY_GRACE.max(latency * 4)
+}
+
+/// Returns how long it may take to replace a connection and get a reply: 1.5 s, or ten round trips.
+/// A latency above the design range is that of a slow reply, and not of the network.
+pub(super) fn second_attempt_timeout(latency: Duration) -> Duration {
+    (latency * 10).clamp(Duration::from_millis(1_500), Duration::from_millis(2_500))
+}
+
 /// The two limits of a call.
 ///
 /// It waits for a *holder* until its deadline, which is fixed when it begins. It waits for the
@@ -21,6 +33,10 @@ const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
 /// deadline. An outage begins with the first failed request of the call or of its queue, and any
 /// reply ends it. Time in which the call was not polled is no part of it: that is the caller's
 /// delay, not the backend's.
+///
+/// A call that may run unlocked then makes a *second attempt*, unless its retries have already
+/// failed promptly. That is a period and not one request, because a request can time out while a
+/// dead connection is being replaced.
 pub(super) struct TimeLimits {
     wait: WaitLimits,
     on_unavailable: OnUnavailable,
@@ -29,6 +45,8 @@ pub(super) struct TimeLimits {
     pub(super) deadline: BootInstant,
     /// The start of the current outage.
     failing_since: Option<BootInstant>,
+    /// How much time the second attempt has used, once it has begun.
+    second_attempt: Option<Duration>,
     was_refused: bool,
     /// The first request that was refused after the deadline, perhaps by a release of this manager.
     met_own_release: Option<Timing>,
@@ -40,6 +58,18 @@ pub(super) enum AfterFailure {
     RetryAt(BootInstant),
     ReturnConflict,
     ReturnFailure,
+    RunUnlocked,
+}
+
+/// What is known of an outage when a request has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Evidence {
+    /// No two failures confirm it.
+    Missing,
+    /// They do, but the call may still reach the server on a new connection.
+    Confirmed,
+    /// The call's own retry was turned away too.
+    Conclusive,
 }
 
 impl TimeLimits {
@@ -54,6 +84,7 @@ impl TimeLimits {
             started,
             deadline: started.plus(wait.holder.unwrap_or_default()),
             failing_since: None,
+            second_attempt: None,
             was_refused: false,
             met_own_release: None,
             retries: JitteredBackoff::new(SHORTEST_BACKOFF, LONGEST_BACKOFF),
@@ -66,15 +97,41 @@ impl TimeLimits {
         self.met_own_release.is_some()
     }
 
-    /// Records that the call's queue has been failing since `since`.
-    pub(super) fn join_outage(&mut self, since: BootInstant) {
-        // The call's own start of the outage is later if it began later, or was not polled.
-        self.failing_since = Some(self.outage_start(self.started).max(since));
+    /// Records that a request of the call's queue has failed, which was `sent` then.
+    pub(super) fn join_outage(&mut self, sent: BootInstant) {
+        self.failing_since.get_or_insert(sent.max(self.started));
     }
 
     /// Records that the call's queue has got a reply.
     pub(super) fn end_outage(&mut self) {
         self.failing_since = None;
+        self.second_attempt = None;
+    }
+
+    /// Takes the time off that an upper attribute has waited for the same outage.
+    pub(super) fn shorten_outage(&mut self, waited: Duration) {
+        let patience = self.wait.backend.unwrap_or(RETRY_PERIOD).min(self.wait.outage);
+        self.wait.outage = patience.saturating_sub(waited);
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        self.failing_since.is_some()
+    }
+
+    /// Returns for how long the call's requests have been failing.
+    pub(super) fn failing_for(&self, now: BootInstant) -> Duration {
+        now.since(self.outage_start(now))
+    }
+
+    pub(super) fn begin_second_attempt(&mut self) {
+        if self.second_attempt.is_none() {
+            self.second_attempt = Some(Duration::ZERO);
+            self.retries = JitteredBackoff::new(SHORTEST_BACKOFF, LONGEST_BACKOFF);
+        }
+    }
+
+    pub(super) fn is_in_second_attempt(&self) -> bool {
+        self.second_attempt.is_some()
     }
 
     pub(super) fn record_refusal(&mut self) {
@@ -82,13 +139,13 @@ impl TimeLimits {
         self.end_outage();
     }
 
-    /// Records that the call was not polled for this long.
+    /// Records that the call was not polled, or its process did not run, for this long.
     pub(super) fn exclude(&mut self, unpolled: Duration) {
         self.failing_since = self.failing_since.map(|since| since.plus(unpolled));
     }
 
     /// Returns the start of the current outage, or else `otherwise`.
-    pub(super) fn outage_start(&self, otherwise: BootInstant) -> BootInstant {
+    fn outage_start(&self, otherwise: BootInstant) -> BootInstant {
         self.failing_since.unwrap_or(otherwise)
     }
 
@@ -101,11 +158,15 @@ impl TimeLimits {
         Some(self.backend_deadline(now, self.wait.outage))
     }
 
-    /// Returns how long to wait for a reply, which a healthy server sends within `grace`. The
-    /// timeout starts short, so that an outage is logged early. It grows while requests fail, so
-    /// that a very slow server can still reply.
-    pub(super) fn reply_timeout(&self, now: BootInstant, grace: Duration) -> Duration {
-        let max_outage = self.wait.outage.saturating_add(grace - REPLY_GRACE);
+    /// Returns how long to wait for a reply. The timeout starts short, so that an outage is logged
+    /// early. It grows while requests fail, so that a very slow server can still reply.
+    pub(super) fn reply_timeout(&self, now: BootInstant, latency: Duration) -> Duration {
+        if let Some(used) = self.second_attempt {
+            return second_attempt_timeout(latency)
+                .saturating_sub(used)
+                .max(MIN_STALL_TIMEOUT);
+        }
+        let max_outage = self.wait.outage.saturating_add(reply_grace(latency) - REPLY_GRACE);
         let deadline = match self.on_unavailable {
             OnUnavailable::Fail => self.backend_deadline(now, max_outage),
             // The end of the call's `wait` must not make a slow server look like a dead one.
@@ -116,6 +177,7 @@ impl TimeLimits {
     }
 
     pub(super) fn after_failure(&mut self, kind: BackendErrorKind, timing: Timing, now: BootInstant) -> AfterFailure {
+        self.second_attempt = None;
         let waits_for_backend = self.wait.backend.is_some();
         match kind {
             _ if kind.is_final() => AfterFailure::ReturnFailure,
@@ -128,9 +190,41 @@ impl TimeLimits {
         }
     }
 
+    /// A request of a call that may run unlocked has failed as it would in an outage.
+    pub(super) fn after_outage(
+        &mut self,
+        evidence: Evidence,
+        timing: Timing,
+        now: BootInstant,
+        latency: Duration,
+    ) -> AfterFailure {
+        let used = match self.second_attempt {
+            Some(used) => used + timing.latency(),
+            None => match self.back_off(timing, now, self.wait.outage) {
+                AfterFailure::ReturnFailure => Duration::ZERO,
+                retry => return retry,
+            },
+        };
+        self.failing_since.get_or_insert(timing.sent);
+        self.begin_second_attempt();
+        // Leave out a request that would have too little time for its reply.
+        let left = second_attempt_timeout(latency).saturating_sub(used + MIN_STALL_TIMEOUT.max(latency));
+        match evidence {
+            Evidence::Conclusive => AfterFailure::RunUnlocked,
+            Evidence::Confirmed if left.is_zero() => AfterFailure::RunUnlocked,
+            Evidence::Missing if left.is_zero() => AfterFailure::ReturnFailure,
+            Evidence::Missing | Evidence::Confirmed => {
+                let delay = self.retries.next().min(left);
+                self.second_attempt = Some(used + delay);
+                AfterFailure::RetryAt(timing.replied.plus(delay))
+            }
+        }
+    }
+
     /// A grant came too late to be used. `outage_timeout` does not apply, because the server
     /// replies.
     pub(super) fn after_late_grant(&mut self, timing: Timing, now: BootInstant) -> AfterFailure {
+        self.second_attempt = None;
         self.back_off(timing, now, Duration::MAX)
     }
 

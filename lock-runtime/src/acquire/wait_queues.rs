@@ -266,13 +266,21 @@ impl Queues {
         let Some(queue) = name.and_then(|name| self.by_name.get_mut(name)) else {
             return;
         };
+        // Each call counts for how long its queue has been failing, so all must see that change.
+        let concerns_all = queue.last_reply.is_failure() != reply.is_failure();
         queue.last_reply = reply;
-        if room == 0 {
+        let count = if concerns_all { usize::MAX } else { room };
+        if count == 0 {
             return;
         }
-        let others: Vec<_> = queue.calls().filter(|other| *other != id).take(room).collect();
-        for other in others {
-            self.wake(other);
+        let others: Vec<_> = queue.calls().filter(|other| *other != id).take(count).collect();
+        for (index, other) in others.into_iter().enumerate() {
+            if index < room {
+                self.wake(other);
+            }
+            if concerns_all {
+                self.notify(other);
+            }
         }
     }
 

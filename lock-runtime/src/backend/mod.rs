@@ -347,6 +347,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
         steps
     }
 
+    /// Returns the address of the cluster node that has the lock `name`, as far as that is known.
+    /// The nodes of a cluster fail independently of each other.
+    fn node_of(&self, _name: &str) -> Option<Arc<str>> {
+        None
+    }
+
     /// Raises the fencing token of `step`, one part of a multi-key claim, to `fence`. A multi-key
     /// call uses the largest token of its locks, so the other locks' counters must catch up.
     /// Backends with a single token sequence keep the default.

@@ -9,6 +9,7 @@ pub(crate) mod latency;
 pub(crate) mod log_throttle;
 pub(crate) mod retry;
 pub(crate) mod runtime;
+pub(crate) mod stalls;
 pub(crate) mod task;
 pub(crate) mod thread;
 pub(crate) mod thread_exit;

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::time::Instant;
 
+use crate::acquire::Unlocked;
 use crate::backend::BoxFuture;
 use crate::call::attribute::{Attribute, NoBody, out_of_order};
 use crate::call::return_type::Returns;
@@ -105,15 +106,19 @@ impl Call {
         let mut attributes = std::mem::take(&mut self.attributes);
         self.phase = Phase::Acquiring(Box::pin(async move {
             let began = (attributes.len() > 1).then(Instant::now);
+            let mut unlocked = Vec::new();
             for attribute in attributes.iter_mut().skip(first) {
                 attribute.options.waited_above = began.map(|began| began.elapsed()).unwrap_or_default();
-                if let Err(reason) = attribute.acquire_into(&mut hold).await {
+                if let Err(reason) = attribute.acquire_into(&mut hold, &mut unlocked).await {
                     return Phase::NoBody(reason, hold);
                 }
             }
             let top = attributes.first().ok_or_else(out_of_order);
             match top.and_then(|top| Body::begin(hold, &top.options)) {
-                Ok(body) => Phase::Body(body),
+                Ok(body) => {
+                    unlocked.into_iter().for_each(Unlocked::start);
+                    Phase::Body(body)
+                }
                 Err(error) => Phase::NoBody(error.into(), Hold::default()),
             }
         }));
@@ -251,6 +256,30 @@ mod tests {
         }
         let without_manager = skippable_call(None, "k").await;
         assert!(matches!(without_manager, Err(LockError::NoManager { .. })));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attributes_wait_once_for_outage() {
+        static OPTIONAL: CallOptions = CallOptions::fail().run_when_unavailable();
+        static REQUIRED: CallOptions = CallOptions::fail();
+        static PATIENT: CallOptions = CallOptions::retry();
+        // The upper attribute takes 6 s. A request has at least 700 ms for its reply.
+        for (lower, runs, took) in [
+            (&OPTIONAL, true, 6_000),
+            (&REQUIRED, false, 6_700),
+            (&PATIENT, false, 10_700),
+        ] {
+            let (_, hangs) = MockBackend::default().manager();
+            let mut call = Call::new();
+            for (options, key) in [(&OPTIONAL, "upper"), (lower, "lower")] {
+                let attribute = call.attribute(options);
+                attribute.key(Key::from(key));
+                attribute.manager(&LockManager(std::sync::Arc::clone(&hangs)));
+            }
+            let began = Instant::now();
+            let output = call.run(pin!(async {})).await;
+            assert_eq!((output.is_some(), began.elapsed()), (runs, ms(took)));
+        }
     }
 
     #[tokio::test(start_paused = true)]

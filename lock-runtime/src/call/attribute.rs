@@ -5,7 +5,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::acquire::Acquisition;
+use crate::acquire::{Acquisition, Unlocked};
 use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
 use crate::error::{LockError, LostReason};
 use crate::hold::Hold;
@@ -259,13 +259,18 @@ impl Attribute {
         context.resolve_options(&self.options, key).map(drop)
     }
 
-    /// Acquires the lock, and adds its lease to `hold`.
-    pub(crate) async fn acquire_into(&mut self, hold: &mut Hold) -> Result<(), Box<NoBody>> {
+    /// Acquires the lock, and adds its lease to `hold`. `unlocked` has the attributes that the call
+    /// goes on without.
+    pub(crate) async fn acquire_into(
+        &mut self,
+        hold: &mut Hold,
+        unlocked: &mut Vec<Unlocked>,
+    ) -> Result<(), Box<NoBody>> {
         let handle = match hold.lease() {
-            None => self.acquire().await?,
+            None => self.acquire(unlocked).await?,
             Some(_) => {
                 // Boxed, so that a call with one attribute does not pay for its size.
-                let handle = Box::pin(hold.wait_for(self.acquire())).await??;
+                let handle = Box::pin(hold.wait_for(self.acquire(unlocked))).await??;
                 // A body with `max_hold` starts no watch that would replace that of the wait.
                 hold.end_watch();
                 handle
@@ -278,11 +283,12 @@ impl Attribute {
     }
 
     /// Returns `None` if there is nothing to lock, or if the call goes on without this lock.
-    async fn acquire(&mut self) -> Result<Option<LeaseHandle>, Box<NoBody>> {
+    async fn acquire(&mut self, unlocked: &mut Vec<Unlocked>) -> Result<Option<LeaseHandle>, Box<NoBody>> {
         let Some(mut keys) = self.take_keys()? else {
             return Ok(None);
         };
         let manager = self.find_manager(keys.first())?;
+        self.options.outage_above = unlocked.iter().map(|above| above.outage_of(&manager.0.context)).sum();
         let skips = self.options.on_conflict == OnConflict::Skip;
         let refused = |error: LockError| {
             if skips && error.is_conflict() {
@@ -300,7 +306,10 @@ impl Attribute {
         }
         let acquisition = manager.acquisition(&mut keys, &self.options, None).await;
         match acquisition.map_err(refused)? {
-            Acquisition::Unlocked(_) => Ok(None),
+            Acquisition::Unlocked(attribute) => {
+                unlocked.push(*attribute);
+                Ok(None)
+            }
             acquisition => Ok(Some(acquisition.into_lease(keys.first())?)),
         }
     }

@@ -1,6 +1,6 @@
 //! The state that all layers of a manager share: the backend, the defaults and the shutdown state.
 
-pub(crate) mod outage_log;
+pub(crate) mod outage;
 pub(crate) mod shutdown;
 pub(crate) mod warnings;
 
@@ -14,7 +14,8 @@ use crate::backend::{Backend, Capabilities, Claim, REPLY_GRACE};
 use crate::background::clock::BootInstant;
 use crate::background::fork::Process;
 use crate::background::log_throttle::LogThrottle;
-use crate::context::outage_log::Outage;
+use crate::context::outage::Outages;
+use crate::context::outage::log::OutageLog;
 use crate::context::shutdown::{Shutdown, ShutdownPhase};
 use crate::context::warnings::Warnings;
 use crate::error::LockError;
@@ -55,7 +56,8 @@ pub(crate) struct ManagerContext {
     pub(crate) queue: crate::job_settings::JobSettings,
     /// The keys of the periodic jobs that this manager runs.
     pub(crate) schedules: Mutex<HashSet<String>>,
-    pub(crate) outage: Outage,
+    pub(crate) outages: Outages,
+    outage_log: OutageLog,
     pub(crate) warnings: Warnings,
     pub(crate) late_renewals: Mutex<LogThrottle>,
     differing_permits: Mutex<LogThrottle>,
@@ -80,6 +82,7 @@ impl ManagerContext {
             queue: crate::job_settings::JobSettings::default(),
             shutdown: Shutdown::new(capabilities.releases.tasks().clone()),
             capabilities,
+            outages: Outages::new(Arc::clone(&backend)),
             backend,
             namespace,
             owner: owner.into(),
@@ -87,7 +90,7 @@ impl ManagerContext {
             default_wait: None,
             outage_timeout: Duration::MAX,
             schedules: Mutex::default(),
-            outage: Outage::default(),
+            outage_log: OutageLog::default(),
             warnings: Warnings::default(),
             late_renewals: Mutex::default(),
             differing_permits: Mutex::default(),

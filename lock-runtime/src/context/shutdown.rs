@@ -144,7 +144,6 @@ impl Shutdown {
     }
 
     /// Returns the output of `future`, or `None` if `phase` begins first.
-    #[cfg(feature = "queue")]
     pub(crate) fn run_until<F: Future>(
         &self,
         phase: ShutdownPhase,

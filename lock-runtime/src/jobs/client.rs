@@ -53,8 +53,9 @@ impl JobClient {
 
     /// Records that the backend replied. If that ends an outage, the manager logs the recovery.
     pub(super) fn record_reply(&self) {
-        self.context
-            .backend_replied(self.background.clock.now(), &Telemetry::DISABLED);
+        let now = self.background.clock.now();
+        self.context.outages.record_reply(&[], now);
+        self.context.backend_replied(now, &Telemetry::DISABLED);
     }
 
     /// Retries `request` until there is a reply, a permanent failure, or [`CALLER_TIMEOUT`] is

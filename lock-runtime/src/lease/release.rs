@@ -396,6 +396,9 @@ async fn send_release(
     let mut claim = lease.claim.clone();
     claim.is_contended |= lease.options.role == Role::Leader || held_for >= LONG_HOLD;
     let reply = release_each(leases, &claim, lease.after_release(), lease.options.ttl, begin, written).await;
+    if reply.is_ok() && lease.context.outages.has_failures() {
+        lease.context.outages.record_reply(claim.keys.all(), lease.clock.now());
+    }
     let found = match reply {
         Ok(Released::Done | Released::Unconfirmed) => {
             return ReleaseOutcome::after(lost);

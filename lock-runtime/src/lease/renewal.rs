@@ -267,7 +267,11 @@ fn apply_replies(renewals: &Renewals, sent: BootInstant, replies: Vec<(&Arc<Leas
         match failure_of(&reply) {
             Some(reason) if first_failure.is_none() => first_failure = Some((lease, reason.to_owned())),
             Some(_) => {}
-            None => last_answered = Some(lease),
+            None => {
+                let key = lease.claim.keys.all().get(key_index..=key_index).unwrap_or_default();
+                lease.context.outages.record_reply(key, now);
+                last_answered = Some(lease);
+            }
         }
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken));
         lease.apply_reply(sent, key_index, reply);

@@ -55,7 +55,7 @@ impl LockManager {
                     Ok(Break(value))
                 }
                 // A body that must run once never runs without its lock.
-                Acquisition::Unlocked(outage) => Err(*outage),
+                Acquisition::Unlocked(unlocked) => Err(unlocked.error.clone()),
             }
         })
     }

@@ -27,7 +27,6 @@ use crate::backend::memory::MemoryBackend;
 use crate::backend::{BackendResult, BoxFuture, ForceRelease};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
-use crate::context::warnings::FunctionWarning;
 use crate::context::{ManagerContext, default_owner};
 use crate::error::{LockError, Private, Reentry};
 use crate::fence::Fence;
@@ -465,15 +464,7 @@ impl ManagerInner {
         };
         match &outcome {
             Ok(Acquisition::Lease(handle)) => metrics.finish(Ok(handle.inner().granted_at.since_origin())),
-            Ok(Acquisition::Cached(_)) => metrics.discard(),
-            Ok(Acquisition::Unlocked(outage)) => {
-                metrics.finish_unlocked();
-                let function = options.site.function;
-                let warnings = &self.context.warnings;
-                if warnings.admit_for(FunctionWarning::Unlocked, function, acquirer.clock().now()) {
-                    telemetry::runs_unlocked(keys.first(), self.context.redact_keys, function, outage);
-                }
-            }
+            Ok(Acquisition::Cached(_) | Acquisition::Unlocked(_)) => metrics.discard(),
             Err(error) => {
                 if matches!(error, LockError::ShutDown { .. }) && options.lease.role == Role::Call {
                     refusals::record(&self.context);

@@ -7,15 +7,14 @@ use tokio::sync::oneshot;
 use super::{AcquireCall, Acquisition, State};
 use crate::acquire::grant::{Grant, MAX_FENCES, Timing};
 use crate::acquire::queue::LastReply;
-use crate::acquire::request::Request;
+use crate::acquire::request::{Reply, Request};
 use crate::acquire::server_position::ServerPosition;
 use crate::acquire::wait_queues::Queues;
-use crate::backend::{
-    AcquireRequest, Acquired, BackendResult, Claim, POSITION_TTL, QueueRequest, SubscribeTo, WaitsFor,
-};
+use crate::backend::{AcquireRequest, Acquired, Claim, POSITION_TTL, QueueRequest, SubscribeTo, WaitsFor};
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::options::{LockMode, Role};
+use crate::telemetry::Telemetry;
 
 /// The maximum size of a cached result that each call fetches for itself. Concurrent calls share
 /// one fetch of a larger result.
@@ -58,6 +57,7 @@ impl AcquireCall<'_> {
             .queue
             .as_ref()
             .map(|queue| self.next_position(&outgoing.claim, queue, sent));
+        self.skip_wait_for_long_outage(sent);
         let request = Request {
             call: self.id,
             claim: outgoing.claim.clone(),
@@ -70,7 +70,8 @@ impl AcquireCall<'_> {
                 queue: self.position.as_ref().map(|position| position.request),
             },
             contended: self.contended.keys.clone(),
-            timeout: self.limits.reply_timeout(sent, self.reply_grace()),
+            sent,
+            timeout: self.limits.reply_timeout(sent, self.latency()),
         };
         let reply = self.acquirer.send(self.keys, request, cancelled).await;
         self.with(|queues| {
@@ -181,11 +182,12 @@ impl AcquireCall<'_> {
         })
     }
 
-    fn read_reply(&mut self, claim: Claim, reply: BackendResult<Acquired>, timing: Timing) -> Result<State, LockError> {
-        let context = self.acquirer.context();
-        self.acquirer.breaker.record_reply(&reply, timing);
-        self.outage
-            .record(context, self.keys.first(), &reply, timing.sent, timing.replied);
+    fn read_reply(&mut self, claim: Claim, reply: Reply, timing: Timing) -> Result<State, LockError> {
+        if reply.is_ok() {
+            self.failing = None;
+            let context = self.acquirer.context();
+            context.backend_replied(timing.replied, &Telemetry::DISABLED);
+        }
         match reply {
             Ok(Acquired::Granted { fences, free_permits }) => {
                 let mut grant = Grant::new(claim, fences, self.options.lease.ttl, timing, &self.options.lease);

@@ -8,7 +8,6 @@ use crate::acquire::polls::MAX_POLL_INTERVAL;
 use crate::acquire::queue::LastReply;
 use crate::acquire::wait_queues::Queues;
 use crate::background::clock::BootInstant;
-use crate::context::outage_log::FailingAcquire;
 use crate::error::LockError;
 use crate::holder::StoredLock;
 
@@ -18,7 +17,8 @@ const MAX_REFUSAL_AGE: Duration = Duration::from_secs(1);
 /// Why a call sends its next request, and when.
 #[derive(Debug, Clone, Copy)]
 enum Duty {
-    /// The call is in no queue, or waits for a release of its own manager. Only a reply ends it.
+    /// The call is in no queue, waits for a release of its own manager, or makes its second attempt
+    /// before it runs unlocked. Only a request ends it.
     Retry { at: BootInstant },
     /// The call polls the server for its queue.
     Poll { at: BootInstant },
@@ -80,7 +80,7 @@ impl AcquireCall<'_> {
             return Ok(State::Granted(grant));
         }
         if let Some(queue) = &status.queue {
-            self.share_outage(queue);
+            self.share_outage(queue, now);
         }
         match decide(self.duty(&status, now), self.limits.deadline, now) {
             Next::Ask => Ok(State::Asking),
@@ -117,13 +117,16 @@ impl AcquireCall<'_> {
     }
 
     /// The calls of a queue have one outage, which the call that polls reports.
-    fn share_outage(&mut self, queue: &QueueStatus) {
+    fn share_outage(&mut self, queue: &QueueStatus, now: BootInstant) {
         match queue.last_reply {
-            LastReply::Failing { since } => self.limits.join_outage(since),
+            LastReply::Failed { sent } => {
+                self.limits.join_outage(sent);
+                self.skip_wait_for_long_outage(now);
+            }
             LastReply::None | LastReply::Granted { .. } | LastReply::Refused(..) => self.limits.end_outage(),
         }
         if !queue.polls {
-            self.outage = FailingAcquire::default();
+            self.failing = None;
         }
     }
 
@@ -131,8 +134,9 @@ impl AcquireCall<'_> {
         if status.is_woken {
             return Duty::Woken;
         }
-        let Some(queue) = &status.queue else {
-            return Duty::Retry { at: self.next_request };
+        let queue = match &status.queue {
+            Some(queue) if !self.limits.is_in_second_attempt() => queue,
+            Some(_) | None => return Duty::Retry { at: self.next_request },
         };
         if !queue.polls {
             let outage_check = self.next_outage_check(&queue.last_reply, now);
@@ -140,7 +144,7 @@ impl AcquireCall<'_> {
         }
         let at = match queue.last_reply {
             LastReply::Granted { quiet_until, .. } => self.next_request.max(quiet_until),
-            LastReply::None | LastReply::Refused(..) | LastReply::Failing { .. } => self.next_request,
+            LastReply::None | LastReply::Refused(..) | LastReply::Failed { .. } => self.next_request,
         };
         if self.limits.waits_for_own_release() {
             Duty::Retry { at }
@@ -162,7 +166,7 @@ impl AcquireCall<'_> {
         let heard = match last_reply {
             LastReply::Refused(_, timing) => timing.replied,
             LastReply::Granted { quiet_until, .. } => *quiet_until,
-            LastReply::None | LastReply::Failing { .. } => self.limits.started,
+            LastReply::None | LastReply::Failed { .. } => self.limits.started,
         };
         let (_, longest_backoff) = self.options.backoff;
         let poll_interval = if self.acquirer.queues.has_positions {
@@ -186,7 +190,7 @@ impl AcquireCall<'_> {
                 };
                 (holder, Timing { sent: at, replied: at })
             }
-            LastReply::None | LastReply::Failing { .. } => return None,
+            LastReply::None | LastReply::Failed { .. } => return None,
         };
         let age = self.now().since(timing.replied);
         if timing.sent < self.limits.started || age > MAX_REFUSAL_AGE {

@@ -1,25 +1,80 @@
-//! [`State::Failed`]: a call backs off with a new claim, or gives up.
+//! [`State::Failed`]: a call backs off with a new claim, gives up, or goes on without its lock.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::{AcquireCall, Acquisition, State};
 use crate::acquire::grant::Timing;
 use crate::acquire::queue::LastReply;
-use crate::acquire::time_limits::AfterFailure;
-use crate::backend::{BackendError, BackendErrorKind};
+use crate::acquire::request::Failure;
+use crate::acquire::time_limits::{AfterFailure, Evidence};
+use crate::acquire::unlocked::Unlocked;
+use crate::backend::{Away, BackendError, BackendErrorKind};
+use crate::context::outage::log::{FailingOperation, FailureGuard};
 use crate::error::LockError;
 use crate::options::OnUnavailable;
+use crate::telemetry::Telemetry;
+
+/// A call must keep failing for this long before that is logged. A brief failure is normal, because
+/// servers and proxies close idle connections.
+const SHORTEST_LOGGED: Duration = Duration::from_millis(500);
+/// If a single request takes this long to fail, that is logged at once. Replacing a dead connection
+/// takes less time.
+const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 impl AcquireCall<'_> {
-    pub(super) fn retry_or_give_up(&mut self, failure: BackendError, timing: Timing) -> Result<State, LockError> {
-        let since = self.limits.outage_start(timing.sent);
+    pub(super) fn retry_or_give_up(&mut self, failure: Failure, timing: Timing) -> Result<State, LockError> {
+        let error = match failure {
+            Failure::Error(error) => error,
+            Failure::Interrupted => {
+                self.renew_claim()?;
+                self.limits.exclude(timing.latency());
+                self.next_request = timing.replied;
+                return Ok(State::Checking);
+            }
+        };
+        self.tell_queue(&error, timing)?;
+        self.renew_claim()?;
+        self.log_failure(&error, timing);
+        let now = self.now();
+        let next = if self.options.on_unavailable == OnUnavailable::Run && error.is_away() {
+            let evidence = self.evidence(&error, timing);
+            self.limits.after_outage(evidence, timing, now, self.latency())
+        } else {
+            self.limits.after_failure(error.kind, timing, now)
+        };
+        self.retry_or_return(next, error)
+    }
+
+    fn evidence(&self, error: &BackendError, timing: Timing) -> Evidence {
+        let outages = &self.acquirer.context().outages;
+        if !outages.is_away(self.keys.all(), timing.replied) {
+            Evidence::Missing
+        } else if error.away == Away::Silent || !self.limits.is_failing() {
+            Evidence::Confirmed
+        } else {
+            Evidence::Conclusive
+        }
+    }
+
+    fn tell_queue(&self, error: &BackendError, timing: Timing) -> Result<(), LockError> {
+        // A Redlock split vote is not an outage, because the servers have replied.
+        if error.kind == BackendErrorKind::Split {
+            return Ok(());
+        }
         // After a permanent error, wake all waiters, so that each gets the error from its own
         // request.
-        let room = if failure.kind.is_final() { usize::MAX } else { 0 };
+        let room = if error.kind.is_final() { usize::MAX } else { 0 };
+        self.with(|queues| {
+            queues.record(self.id, LastReply::Failed { sent: timing.sent }, room);
+            Some(())
+        })
+    }
+
+    /// Takes a new claim, because the old one may still be granted, and is then released.
+    fn renew_claim(&mut self) -> Result<(), LockError> {
         let new_claim = self.new_claim();
         let replaced = self.with(|queues| {
-            // A Redlock split vote is not an outage, because the servers have replied.
-            if failure.kind != BackendErrorKind::Split {
-                queues.record(self.id, LastReply::Failing { since }, room);
-            }
             // Leave the queue, because the failure may be about another of the call's keys.
             if self.keys.are_several() {
                 queues.leave_queue(self.id);
@@ -31,31 +86,67 @@ impl AcquireCall<'_> {
         if let Some(claim) = replaced {
             self.release(claim);
         }
-        match self.limits.after_failure(failure.kind, timing, self.now()) {
-            AfterFailure::ReturnFailure => self.give_up(failure).map(State::Done),
-            next => self.retry_or_return(next, failure),
+        Ok(())
+    }
+
+    fn log_failure(&mut self, error: &BackendError, timing: Timing) {
+        if error.kind.is_final() || error.kind == BackendErrorKind::Split {
+            return;
+        }
+        let context = self.acquirer.context();
+        let begin = || FailureGuard::new(context, FailingOperation::Acquire);
+        self.failing.get_or_insert_with(begin);
+        if self.limits.failing_for(timing.replied) >= SHORTEST_LOGGED || timing.latency() >= LONG_SILENCE {
+            let key = self.keys.first();
+            context.backend_failed(timing.replied, &Telemetry::DISABLED, Some(key), &error.reason);
         }
     }
 
-    /// Ends a call whose last request has failed, or was not admitted by the circuit breaker.
-    pub(super) fn give_up(&self, failure: BackendError) -> Result<Acquisition, LockError> {
-        let runs_unlocked = self.options.on_unavailable == OnUnavailable::Run && failure.is_away();
-        let error = failure.into_lock_error(self.keys.first());
-        if runs_unlocked {
-            Ok(Acquisition::Unlocked(Box::new(error)))
-        } else {
-            Err(error)
+    /// Returns how a call ends that is not worth sending, because of an outage.
+    pub(super) fn end_without_request(&mut self) -> Option<Result<Acquisition, LockError>> {
+        let outages = &self.acquirer.context().outages;
+        let now = self.limits.started;
+        self.acquirer.probe_if_due(now, now);
+        let rejection = outages.rejection(now);
+        let waited_above = self.options.outage_above;
+        let shares_outage = !waited_above.is_zero() && outages.is_away(self.keys.all(), now);
+        if shares_outage {
+            self.limits.shorten_outage(waited_above);
+        }
+        match self.options.on_unavailable {
+            OnUnavailable::Fail if self.options.wait.backend.is_some() => None,
+            OnUnavailable::Fail => Some(Err(rejection?.into_lock_error(self.keys.first()))),
+            OnUnavailable::Run if rejection.is_some() || shares_outage => {
+                let silence = outages.recent_silence(self.keys.all(), now)?;
+                Some(Ok(self.unlocked(silence)))
+            }
+            OnUnavailable::Run => None,
         }
     }
 
-    pub(super) fn retry_or_return(&mut self, next: AfterFailure, failure: BackendError) -> Result<State, LockError> {
+    fn unlocked(&self, error: BackendError) -> Acquisition {
+        let now = self.now();
+        Acquisition::Unlocked(Box::new(Unlocked {
+            acquirer: Arc::clone(self.acquirer),
+            key: self.keys.first().clone(),
+            function: self.options.site.function,
+            metrics: self.options.lease.metrics,
+            took: now.since(self.limits.started),
+            outage: self.limits.failing_for(now),
+            error: error.into_lock_error(self.keys.first()),
+            has_started: false,
+        }))
+    }
+
+    pub(super) fn retry_or_return(&mut self, next: AfterFailure, error: BackendError) -> Result<State, LockError> {
         match next {
             AfterFailure::RetryAt(time) => {
                 self.next_request = time;
                 Ok(State::Checking)
             }
             AfterFailure::ReturnConflict => Err(self.conflict(None)),
-            AfterFailure::ReturnFailure => Err(failure.into_lock_error(self.keys.first())),
+            AfterFailure::ReturnFailure => Err(error.into_lock_error(self.keys.first())),
+            AfterFailure::RunUnlocked => Ok(State::Done(self.unlocked(error))),
         }
     }
 }

@@ -33,8 +33,8 @@
 //! | `Failed`, `Late` | the failure is permanent, or [`TimeLimits`] allows no retry |
 //! | any state | the manager shuts down, or its background thread has stopped |
 //!
-//! With `on_unavailable = "run"`, an open breaker or an outage in `Failed` ends the call without a
-//! lease instead.
+//! With `on_unavailable = "run"`, an open breaker or a confirmed outage in `Failed` ends the call
+//! without a lease instead.
 //!
 //! A [`ServerPosition`] is no state, because it lasts through several. In `Asking`, a call
 //! asks for one if it polls for a contended queue, and otherwise has none. It loses the position
@@ -65,14 +65,16 @@ use super::grant::{Grant, Timing};
 use super::own_releases::OwnReleases;
 use super::polls::Polls;
 use super::queue::CallId;
+use super::request::Failure;
 use super::server_position::ServerPosition;
-use super::time_limits::TimeLimits;
+use super::time_limits::{TimeLimits, reply_grace};
+use super::unlocked::Unlocked;
 use super::wait_queues::Queues;
 use super::waiter::Waiter;
 use super::waiter_claim::WaiterClaim;
-use crate::backend::{BackendError, BoxFuture, Claim, REPLY_GRACE, Refusal};
+use crate::backend::{BoxFuture, Claim, Refusal};
 use crate::background::clock::BootInstant;
-use crate::context::outage_log::FailingAcquire;
+use crate::context::outage::log::FailureGuard;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
@@ -101,7 +103,7 @@ pub(super) struct AcquireCall<'a> {
     contended: ContendedKeys,
     own_releases: OwnReleases,
     /// Counts the call in the outage log while its requests fail.
-    outage: FailingAcquire,
+    failing: Option<FailureGuard>,
     /// Warns of a long wait, and detects a deadlock. It runs only while the call is `Sleeping`.
     long_wait: Option<BoxFuture<'a, Cycle>>,
 }
@@ -120,7 +122,7 @@ enum State {
     /// The lock is held. The call queues behind its holder, or gives up.
     Refused(Refusal, Timing),
     /// The request has failed. The call backs off, or gives up.
-    Failed(BackendError, Timing),
+    Failed(Failure, Timing),
     /// The call has a lease, or needs none.
     Done(Acquisition),
 }
@@ -132,7 +134,7 @@ pub(crate) enum Acquisition {
     #[cfg_attr(not(feature = "once"), expect(dead_code, reason = "no call asks for a result"))]
     Cached(Arc<str>),
     /// The backend is away, and the call may run without its lock.
-    Unlocked(Box<LockError>),
+    Unlocked(Box<Unlocked>),
 }
 
 impl Acquisition {
@@ -144,7 +146,7 @@ impl Acquisition {
                 let reason = "the server sent a cached result that was not requested; please report this";
                 Err(LockError::backend(Some(key.clone()), reason, None))
             }
-            Self::Unlocked(outage) => Err(*outage),
+            Self::Unlocked(unlocked) => Err(unlocked.error.clone()),
         }
     }
 }
@@ -169,7 +171,7 @@ impl<'a> AcquireCall<'a> {
             position: None,
             contended: ContendedKeys::default(),
             own_releases: OwnReleases::default(),
-            outage: FailingAcquire::default(),
+            failing: None,
             long_wait: None,
         };
         call.arrive(started)?;
@@ -178,10 +180,10 @@ impl<'a> AcquireCall<'a> {
 
     /// Takes steps until the call ends.
     pub(super) async fn run(&mut self) -> Result<Acquisition, LockError> {
-        let options = self.options;
-        let waits_for_backend = options.wait.backend.is_some() && options.on_unavailable == OnUnavailable::Fail;
-        if !waits_for_backend && let Err(failure) = self.acquirer.breaker.admit() {
-            return self.give_up(failure);
+        if self.acquirer.context().outages.has_failures()
+            && let Some(ended) = self.end_without_request()
+        {
+            return ended;
         }
         let mut state = State::Checking;
         loop {
@@ -252,9 +254,16 @@ impl<'a> AcquireCall<'a> {
         self.acquirer.background().latency.get()
     }
 
-    /// Returns how long a healthy server may take to reply, allowing for several round trips.
     fn reply_grace(&self) -> Duration {
-        REPLY_GRACE.max(self.latency() * 4)
+        reply_grace(self.latency())
+    }
+
+    /// In a long outage, a call that may run unlocked makes only its second attempt.
+    fn skip_wait_for_long_outage(&mut self, now: BootInstant) {
+        let outages = &self.acquirer.context().outages;
+        if self.options.on_unavailable == OnUnavailable::Run && outages.is_long(self.keys.all(), now) {
+            self.limits.begin_second_attempt();
+        }
     }
 }
 

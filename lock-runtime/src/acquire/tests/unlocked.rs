@@ -13,13 +13,18 @@ enum Outcome {
 
 /// Makes a call that may run without its lock. Returns how it has ended, and after what time.
 async fn optional(manager: &Arc<ManagerInner>, options: CallOptions) -> (Outcome, Duration) {
+    call_with(manager, &runs(options)).await
+}
+
+fn runs(options: CallOptions) -> ResolvedOptions {
+    resolved(&options.run_when_unavailable())
+}
+
+async fn call_with(manager: &Arc<ManagerInner>, options: &ResolvedOptions) -> (Outcome, Duration) {
     let began = Instant::now();
     let keys = Keys::from(Key::from("k"));
     let acquirer = manager.acquirer(keys.first()).unwrap();
-    let outcome = match acquirer
-        .acquire(&keys, &resolved(&options.run_when_unavailable()))
-        .await
-    {
+    let outcome = match acquirer.acquire(&keys, options).await {
         Ok(Acquisition::Lease(_)) => Outcome::Locked,
         Ok(Acquisition::Unlocked(_)) => Outcome::Unlocked,
         Ok(Acquisition::Cached(record)) => panic!("{record}"),
@@ -44,13 +49,118 @@ fn policies() -> [CallOptions; 4] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_policy_gives_backend_at_most_5_s() {
+async fn each_policy_gives_backend_at_most_5_s_and_second_attempt() {
     for options in policies() {
         let refuses = always(AT_ONCE, unsent);
         assert_eq!(optional(&refuses, options).await, (Outcome::Unlocked, ms(3_800)));
         let (_, hangs) = MockBackend::default().manager();
-        assert_eq!(optional(&hangs, options).await, (Outcome::Unlocked, ms(4_500)));
+        let (outcome, took) = optional(&hangs, options).await;
+        assert_eq!((outcome, took), (Outcome::Unlocked, ms(4_500 + 1_500)));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_failure_is_no_evidence_whatever_the_limits_are() {
+    let impatient = |mut options: ResolvedOptions| {
+        options.wait.outage = Duration::ZERO;
+        options
+    };
+    let limits = policies().map(|options| impatient(runs(options)));
+    for options in limits.into_iter().chain([runs(CallOptions::retry().wait(ms(1)))]) {
+        for (after, failure) in [(ms(5), unsent()), (LONG, unknown())] {
+            let replies = [(after, failure)]
+                .into_iter()
+                .chain((0..9).map(|_| (ms(40), Ok(granted()))));
+            let (_, manager) = MockBackend::default().acquires(replies).manager();
+            assert_eq!(call_with(&manager, &options).await.0, Outcome::Locked);
+        }
+        let (backend, manager) = MockBackend::default()
+            .acquires((0..9).map(|_| (ms(5), unsent())))
+            .manager();
+        assert_eq!(call_with(&manager, &options).await.0, Outcome::Unlocked);
+        assert_eq!(backend.requests().len(), 2);
+    }
+}
+
+/// The request that follows the first silence may still be on the dead connection.
+#[tokio::test(start_paused = true)]
+async fn second_attempt_outlasts_replacement_of_connection() {
+    let replies = [(LONG, unknown()), (ms(600), unknown()), (ms(40), Ok(BUSY))];
+    let (_, manager) = MockBackend::default().acquires(replies).manager();
+    assert_eq!(optional(&manager, CallOptions::fail()).await.0, Outcome::Conflict);
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_attempt_has_ten_round_trips() {
+    let (_, manager) = MockBackend::default().manager();
+    active_leases(&manager).background.latency.record(ms(250));
+    let (outcome, took) = optional(&manager, CallOptions::fail()).await;
+    assert_eq!((outcome, took), (Outcome::Unlocked, ms(4_500 + 2_500)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reply_to_another_call_voids_silence() {
+    let replies = [(LONG, unknown()), (LONG, unknown()), (AT_ONCE, Ok(BUSY))];
+    let (_, manager) = MockBackend::default().acquires(replies).manager();
+    let other = async {
+        sleep(ms(5_000)).await;
+        acquire_all(&manager, "x", &CallOptions::fail()).await.map(drop)
+    };
+    let ((outcome, _), other) = tokio::join!(optional(&manager, CallOptions::fail()), other);
+    assert!(other.unwrap_err().is_conflict());
+    assert_eq!(outcome, Outcome::Error);
+}
+
+/// Advancing the clock without polling any task is what a stopped process sees.
+#[tokio::test(start_paused = true)]
+async fn pause_of_process_is_not_silence_of_server() {
+    for options in [CallOptions::fail(), CallOptions::retry().wait(ms(100))] {
+        let silences = (0..2).map(|_| (LONG, unknown()));
+        let replies = silences.chain((0..9).map(|_| (ms(40), Ok(BUSY))));
+        let (_, manager) = MockBackend::default().acquires(replies).manager();
+        let pauses = async {
+            for _ in 0..2 {
+                sleep(ms(100)).await;
+                tokio::time::advance(ms(5_200)).await;
+            }
+        };
+        let ((outcome, _), ()) = tokio::join!(optional(&manager, options), pauses);
+        assert_eq!(outcome, Outcome::Conflict);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_in_long_outage_makes_only_its_second_attempt() {
+    for gap in [ms(2_000), ms(25_000)] {
+        let (_, hangs) = MockBackend::default().manager();
+        optional(&hangs, CallOptions::fail()).await;
+        for options in policies() {
+            sleep(gap).await;
+            let (outcome, took) = optional(&hangs, options).await;
+            assert_eq!((outcome, took), (Outcome::Unlocked, ms(1_500)));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_that_refuses_writes_is_asked_although_breaker_is_open() {
+    let refusal = || (AT_ONCE, failed(BackendErrorKind::Unconfirmed, Applied::No));
+    let replies = (0..6)
+        .map(|_| refusal())
+        .chain([(AT_ONCE, Ok(BUSY)), refusal(), refusal()]);
+    let backend = MockBackend::default().probes((0..99).map(|_| refusal()));
+    let (_, manager) = backend.acquires(replies).manager();
+    for _ in 0..6 {
+        assert!(acquire(&manager, &CallOptions::fail()).await.is_err());
+        sleep(ms(900)).await;
+    }
+    let rejected = acquire(&manager, &CallOptions::fail()).await.map(drop).unwrap_err();
+    assert!(rejected.to_string().contains("not attempted"), "{rejected}");
+    assert_eq!(optional(&manager, CallOptions::fail()).await.0, Outcome::Conflict);
+    // The conflict has not ended the outage.
+    let (outcome, took) = optional(&manager, CallOptions::fail()).await;
+    assert_eq!(outcome, Outcome::Unlocked);
+    assert!(took < ms(100), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -285,6 +285,13 @@ impl Backend for RedisBackend {
         steps.collect()
     }
 
+    fn node_of(&self, name: &str) -> Option<Arc<str>> {
+        match &*self.0.topology {
+            Topology::Single { .. } => None,
+            Topology::Cluster(cluster) => cluster.master_of(slot(name)),
+        }
+    }
+
     fn raise_fence<'a>(
         &'a self,
         step: &'a Claim,

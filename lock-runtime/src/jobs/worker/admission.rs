@@ -224,11 +224,13 @@ impl Admission {
             pending::<Infallible>().await
         };
         let limit = hold.lease().and_then(lower_timeout).unwrap_or(Duration::MAX);
+        // It stays empty, because a function with `"queue"` cannot have `on_unavailable = "run"`.
+        let mut unlocked = Vec::new();
         // All branches are cancel safe.
         let acquired = tokio::select! {
             biased;
             () = self.lease.recalled() => return Err(self.returned()),
-            acquired = timeout(limit, attribute.acquire_into(hold)) => acquired,
+            acquired = timeout(limit, attribute.acquire_into(hold, &mut unlocked)) => acquired,
             never = warn_if_long => match never {},
         };
         match acquired.map(|acquired| acquired.map_err(|reason| reason.into_error())) {

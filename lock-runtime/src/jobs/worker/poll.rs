@@ -24,7 +24,7 @@ use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPOR
 use crate::backend::{BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
-use crate::context::outage_log::{FailingOperation, FailureGuard};
+use crate::context::outage::log::{FailingOperation, FailureGuard};
 use crate::context::shutdown::ShutdownPhase;
 use crate::jobs::client::{CALLER_TIMEOUT, JobClient};
 use crate::options::STANDBY_INTERVAL;

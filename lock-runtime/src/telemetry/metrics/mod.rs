@@ -87,7 +87,6 @@ mod nothing {
             HoldMetrics
         }
 
-        #[cfg(feature = "once")]
         pub(crate) fn not_acquired(self, _outcome: &'static str, _took: Duration) {}
     }
 
@@ -103,8 +102,6 @@ mod nothing {
         }
 
         pub(crate) fn finish(self, _granted: Result<Duration, &LockError>) {}
-
-        pub(crate) fn finish_unlocked(self) {}
 
         pub(crate) fn discard(self) {}
     }
@@ -228,8 +225,7 @@ mod recorded {
             HoldMetrics { series, active }
         }
 
-        /// Records a call that ended without the lock, because it found a cached result.
-        #[cfg(feature = "once")]
+        /// Records an acquire that ended without the lock, and whose outcome is known only later.
         pub(crate) fn not_acquired(self, outcome: &'static str, took: Duration) {
             Key::new(ACQUIRE_DURATION, &[("lock", self.0.lock), ("outcome", outcome)]).record(took);
         }
@@ -302,11 +298,6 @@ mod recorded {
         /// recorded elsewhere, as for a waiting call that receives a cached result.
         pub(crate) fn discard(mut self) {
             self.outcome = None;
-        }
-
-        /// Records that the call goes on without its lock.
-        pub(crate) fn finish_unlocked(mut self) {
-            self.outcome = Some("unlocked");
         }
 
         /// Records the acquire's result. `Ok` holds the time of the grant, on the clock passed to

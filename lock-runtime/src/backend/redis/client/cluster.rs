@@ -87,6 +87,11 @@ impl Cluster {
         }
     }
 
+    /// Returns the address of the node that owns `slot`, according to the cached slot map.
+    pub(crate) fn master_of(&self, slot: u16) -> Option<Arc<str>> {
+        self.0.map.lock().masters.get(usize::from(slot))?.clone()
+    }
+
     /// Runs a script on the node that owns `slot`. If that node is unavailable or redirects the
     /// call, the script has not run, so it is retried on the slot's current owner until the
     /// deadline.

@@ -1,13 +1,12 @@
-//! Logs an outage of the backend in a few events, no matter how many operations fail.
+//! Logs failing requests in a few events, no matter how many there are. It also reports those that
+//! are no outage, such as renewals without a permission, so it counts the operations that fail.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use tracing::field::display;
 use tracing::warn;
 
-use crate::backend::{BackendErrorKind, BackendResult};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::context::ManagerContext;
@@ -17,26 +16,21 @@ use crate::sync::Mutex;
 use crate::telemetry::Telemetry;
 use crate::telemetry::redaction::{shown, shown_reason};
 
-/// Acquires must keep failing for this long before an outage is reported. A brief failure is
-/// normal, because servers and proxies close idle connections.
-const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
-/// If a single acquire takes this long to fail, an outage is reported at once. Replacing a dead
-/// connection takes less time.
-const LONG_SILENCE: Duration = Duration::from_secs(2);
-
 #[derive(Default)]
-pub(crate) struct Outage {
+pub(crate) struct OutageLog {
     /// How many operations are currently failing and being retried, indexed by
     /// [`FailingOperation`].
     failing: [AtomicUsize; 3],
     /// Whether an operation has failed since the end of the last outage.
     has_failures: AtomicBool,
     /// Do not log while holding this mutex.
-    state: Mutex<OutageState>,
+    state: Mutex<Warning>,
 }
 
+/// The warning about the current failures.
 #[derive(Default)]
-struct OutageState {
+struct Warning {
+    /// When the first of them was reported.
     since: Option<BootInstant>,
     is_logged: bool,
     throttle: LogThrottle,
@@ -53,7 +47,7 @@ pub(crate) enum FailingOperation {
     Poll,
 }
 
-impl Outage {
+impl OutageLog {
     fn count(&self, operation: FailingOperation) -> &AtomicUsize {
         &self.failing[operation as usize]
     }
@@ -72,10 +66,10 @@ impl ManagerContext {
     /// [`FailureGuard`] before this call. Without a guard, a reply to any other request would be
     /// logged as the end of the outage, although this operation still fails.
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
-        let outage = &self.outage;
-        outage.has_failures.store(true, Ordering::Relaxed);
+        let log = &self.outage_log;
+        log.has_failures.store(true, Ordering::Relaxed);
         let (since, was_logged) = {
-            let mut state = outage.state.lock();
+            let mut state = log.state.lock();
             let since = *state.since.get_or_insert(now);
             if !state.throttle.is_due(now) {
                 return;
@@ -85,8 +79,8 @@ impl ManagerContext {
         let reason = shown_reason(reason, key, self.redact_keys);
         let key = key.map(|key| display(shown(key, self.redact_keys)));
         let held_leases = self.shutdown.held_leases();
-        let failing_leases = outage.failing(FailingOperation::Lease);
-        let acquires = outage.failing(FailingOperation::Acquire);
+        let failing_leases = log.failing(FailingOperation::Lease);
+        let acquires = log.failing(FailingOperation::Acquire);
         let lasted_ms = was_logged.then(|| millis(now.since(since)));
         let state = if was_logged { "still unavailable" } else { "unavailable" };
         telemetry.in_subscriber(|| {
@@ -102,16 +96,16 @@ impl ManagerContext {
         });
     }
 
-    /// Records a reply of the backend. Logs the end of the outage if no other operation is still
-    /// failing.
+    /// Call this after a reply, once [`Outages`](super::Outages) has it. Logs the end of the outage
+    /// if the server is back, and no other operation is still failing.
     pub(crate) fn backend_replied(&self, now: BootInstant, telemetry: &Telemetry) {
-        let outage = &self.outage;
-        if !outage.has_failures.load(Ordering::Relaxed) || !outage.is_over() {
+        let log = &self.outage_log;
+        if !log.has_failures.load(Ordering::Relaxed) || !log.is_over() || !self.outages.is_up(now) {
             return;
         }
         let since = {
-            let mut state = outage.state.lock();
-            outage.has_failures.store(false, Ordering::Relaxed);
+            let mut state = log.state.lock();
+            log.has_failures.store(false, Ordering::Relaxed);
             state.throttle.limit_delay(now);
             let Some(since) = state.since.take() else {
                 return;
@@ -139,7 +133,7 @@ pub(crate) struct FailureGuard {
 
 impl FailureGuard {
     pub(crate) fn new(context: &Arc<ManagerContext>, operation: FailingOperation) -> Self {
-        context.outage.count(operation).fetch_add(1, Ordering::Relaxed);
+        context.outage_log.count(operation).fetch_add(1, Ordering::Relaxed);
         Self {
             context: Arc::clone(context),
             operation,
@@ -149,36 +143,7 @@ impl FailureGuard {
 
 impl Drop for FailureGuard {
     fn drop(&mut self) {
-        let count = self.context.outage.count(self.operation);
+        let count = self.context.outage_log.count(self.operation);
         count.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Counts a call as failing from its first failed request until it gets a reply.
-#[derive(Default)]
-pub(crate) struct FailingAcquire(Option<(BootInstant, FailureGuard)>);
-
-impl FailingAcquire {
-    /// Records how a request ended, and logs the start or the end of an outage.
-    pub(crate) fn record<T>(
-        &mut self,
-        context: &Arc<ManagerContext>,
-        key: &Key,
-        reply: &BackendResult<T>,
-        sent: BootInstant,
-        replied: BootInstant,
-    ) {
-        let Err(failure) = reply else {
-            self.0 = None;
-            return context.backend_replied(replied, &Telemetry::DISABLED);
-        };
-        if failure.kind.is_final() || failure.kind == BackendErrorKind::Split {
-            return;
-        }
-        let begin = || (replied, FailureGuard::new(context, FailingOperation::Acquire));
-        let (since, _) = self.0.get_or_insert_with(begin);
-        if replied.since(*since) >= SHORTEST_OUTAGE || replied.since(sent) >= LONG_SILENCE {
-            context.backend_failed(replied, &Telemetry::DISABLED, Some(key), &failure.reason);
-        }
     }
 }
