@@ -18,6 +18,7 @@ mod credentials;
 mod data_loss;
 mod expiry;
 mod fail_fast;
+mod false_alarms;
 mod flapping;
 mod harness;
 mod late_requests;

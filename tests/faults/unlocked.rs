@@ -7,15 +7,18 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::store::{LockStore, Ownership, StoreError};
 use lock_runtime::{Fence, Lease, LockError, LockManager, current, distributed_lock};
+use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::common::{LONG, held, ms};
 use lock_tests::traces::Traces;
 use lock_tests::{
-    Backend, Fixture, Proxy, SOON, TIMEOUT, Topology, each_topology, eventually, on_each_server, poll_until, within,
+    Backend, Fixture, Proxy, SOON, TIMEOUT, Topology, at_rate, each_topology, eventually, on_each_server, poll_until,
+    within,
 };
 
 use crate::support::CALL_TIMEOUT;
 
 const RTT: Duration = ms(40);
+const SECOND_ATTEMPT: Duration = ms(1_500);
 
 /// Returns the lease under which the body has run.
 #[distributed_lock(key = "prices", on_conflict = "retry", wait = "forever", on_unavailable = "run", manager = locks)]
@@ -73,13 +76,95 @@ async fn waiters_run_beside_holder_when_server_hangs(backend: Backend) {
     poll_until(&mut waiters, eventually("all calls wait", TIMEOUT, all_wait)).await;
 
     fixture.proxies().iter().for_each(Proxy::freeze);
-    for lease in within(CALL_TIMEOUT + SOON, "the calls", waiters).await {
+    for lease in within(CALL_TIMEOUT + SECOND_ATTEMPT + SOON, "the calls", waiters).await {
         assert!(lease.unwrap().is_none());
     }
     assert!(holder.lease().is_held());
     let warnings = traces.warnings("runs without its lock");
     assert_eq!(warnings.len(), 1);
     assert!(warnings[0].fields.get("function").ends_with("::refresh"));
+}
+
+#[distributed_lock(key = "order:<id>", on_unavailable = "run", manager = locks)]
+async fn is_locked(locks: &LockManager, id: u32) -> Result<bool, LockError> {
+    Ok(current().is_some())
+}
+
+/// The calls fill the connection's limit before the first of them has failed.
+#[tokio::test]
+async fn calls_beyond_limit_of_frozen_connection_run() {
+    let fixture = Fixture::remote(Topology::Postgres, RTT).await;
+    fixture.proxies().iter().for_each(Proxy::freeze);
+    for call in at_rate(700, 1_500, |id| is_locked(fixture.manager(), id)).await {
+        assert!(!call.output.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn calls_run_while_pgbouncer_turns_clients_away() {
+    let server = PostgresServer::start();
+    let disable = |pooler: &PgBouncer| pooler.admin("DISABLE shop");
+    let limit = |_: &PgBouncer| drop(server.sql("ALTER DATABASE shop CONNECTION LIMIT 0"));
+    for turn_away in [&disable as &dyn Fn(&PgBouncer), &limit] {
+        let pooler = PgBouncer::to(&server);
+        let builder = LockManager::builder().url(pooler.url()).outage_timeout(ms(200));
+        let locks = builder.connect().await.unwrap();
+        turn_away(&pooler);
+        pooler.admin("KILL shop");
+        pooler.admin("RESUME shop");
+        for id in 0..3 {
+            assert!(!is_locked(&locks, id).await.unwrap());
+        }
+    }
+}
+
+#[tokio::test]
+async fn long_outage_costs_only_second_attempt_although_server_reports_conflicts() {
+    let refusals: [&[&str]; 2] = [&["CONFIG", "SET", "maxmemory", "1"], &["REPLICAOF", "127.0.0.1", "1"]];
+    let outage = async |refusal| {
+        let fixture = Fixture::remote(Topology::Redis, RTT).await;
+        let locks = fixture.manager();
+        let _held = locks.lock("order:0").ttl(LONG).acquire().await.unwrap();
+        fixture.server().unwrap().cli(refusal);
+        for _ in 0..2 {
+            assert!(!is_locked(locks, 1).await.unwrap());
+        }
+        for gap in [Duration::ZERO, ms(2_000)] {
+            tokio::time::sleep(gap).await;
+            assert!(is_locked(locks, 0).await.unwrap_err().is_conflict());
+            let call = within(SECOND_ATTEMPT + SOON, "the call", is_locked(locks, 1));
+            assert!(!call.await.unwrap());
+        }
+    };
+    join_all(refusals.map(outage)).await;
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn only_body_that_starts_is_reported_as_unlocked(backend: Backend) {
+    #[distributed_lock(key = "upper", on_unavailable = "run", manager = locks)]
+    #[distributed_lock(key = "lower", on_unavailable = "run", manager = locks)]
+    async fn both_optional(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[distributed_lock(key = "upper", on_unavailable = "run", manager = locks)]
+    #[distributed_lock(key = "lower", manager = locks)]
+    async fn needs_lower(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let traces = Traces::default();
+    let _subscriber = tracing::subscriber::set_default(traces.clone());
+    let fixture = Fixture::remote(backend.topology(), RTT).await;
+    fixture.proxies().iter().for_each(Proxy::freeze);
+    let limit = CALL_TIMEOUT + SECOND_ATTEMPT + SOON;
+    let calls = async { tokio::join!(both_optional(fixture.manager()), needs_lower(fixture.another_manager())) };
+    let (ran, failed) = within(limit, "the calls", calls).await;
+    ran.unwrap();
+    assert_eq!(failed.unwrap_err().key().unwrap().as_str(), "lower");
+
+    let warnings = traces.warnings("runs without its lock");
+    assert_eq!(warnings.len(), 1, "a body that has not started is no run");
+    assert!(warnings[0].fields.get("function").ends_with("::both_optional"));
 }
 
 #[on_each_server]
@@ -179,7 +264,7 @@ async fn missing_permission_stays_error() {
     server.cli(&["ACL", "SETUSER", "default", "resetkeys"]);
     assert!(refresh(fixture.manager()).await.unwrap_err().is_unavailable());
 
-    let server = lock_test_postgres::PostgresServer::start();
+    let server = PostgresServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     server.sql("REVOKE INSERT ON distributed_lock.holder FROM shop");
     assert!(refresh(&locks).await.unwrap_err().is_unavailable());

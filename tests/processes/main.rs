@@ -11,4 +11,5 @@ mod duplicate_path;
 mod exclusion;
 mod exits;
 mod fork;
+mod pauses;
 mod periodic;

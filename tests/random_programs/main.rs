@@ -61,8 +61,13 @@ fn programs_need_no_notification(backend: Backend) {
 
 #[on_each_server]
 #[test]
-fn programs_keep_promises_during_outage(backend: Backend) {
-    check(&Setup::ServerWithOutage(backend.start()), 0..56, PROGRAMS_AT_ONCE);
+fn programs_keep_promises_when_network_fails(backend: Backend) {
+    check(&Setup::with_faulty_network(backend.start()), 0..56, PROGRAMS_AT_ONCE);
+}
+
+#[test]
+fn programs_keep_promises_with_dead_cluster_node() {
+    check(&Setup::FaultyCluster, 0..14, PROGRAMS_AT_ONCE);
 }
 
 /// Runs the program of each seed, and fails if one breaks a rule.
@@ -95,7 +100,9 @@ fn check(setup: &Setup, default_seeds: Range<u64>, threads: usize) {
     if chosen_seeds().is_none() {
         let expected = match setup {
             Setup::InMemory => &Outcome::COMMON[..],
-            Setup::ServerWithOutage(_) => &[Outcome::Succeeded, Outcome::Unlocked, Outcome::Unavailable],
+            Setup::FaultyNetwork(..) | Setup::FaultyCluster => {
+                &[Outcome::Succeeded, Outcome::Unlocked, Outcome::Unavailable]
+            }
             // The rare ones depend on timing here.
             _ => &[Outcome::Succeeded, Outcome::Queued, Outcome::Lost, Outcome::Deadlock],
         };

@@ -29,18 +29,26 @@ pub(crate) enum Action {
     Call(Arc<Node>),
     ForceRelease(char),
     RestartWorker,
-    Shutdown {
-        grace: Duration,
-    },
-    /// The replica cannot reach the server for this long.
-    Outage(Duration),
+    Shutdown { grace: Duration },
+    Network(NetworkFault),
 }
 
-/// Whether a program has an [`Action::Outage`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum NetworkFault {
+    /// The first replica cannot reach the server for this long, or nobody can reach one node.
+    Outage(Duration),
+    /// The first replica's open connections carry nothing any more, but new ones work.
+    DeadConnections,
+    /// The first replica's manager stops twice.
+    Pauses,
+}
+
+/// Whether a program has a [`NetworkFault`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Network {
     Reliable,
     FailsOnce,
+    LosesNode,
 }
 
 /// A call, and what its body does: it works, makes the nested calls, and returns.
@@ -136,7 +144,7 @@ impl Program {
             let reentrant: Vec<_> = FUNCTIONS.iter().filter(|function| function.has("reentrant")).collect();
             functions.extend(std::iter::repeat_n(rng.choice(reentrant).unwrap(), rng.usize(0..=3)));
         }
-        if network == Network::FailsOnce {
+        if network != Network::Reliable {
             let optional: Vec<_> = FUNCTIONS
                 .iter()
                 .filter(|function| function.has("on_unavailable"))
@@ -171,8 +179,12 @@ impl Program {
         for _ in 0..rng.usize(0..=2) {
             steps.push(generator.fault(replicas.len()));
         }
-        if network == Network::FailsOnce {
-            steps.push(generator.outage());
+        if network == Network::LosesNode {
+            // A replica that ends while the node is away leaves its locks to expire.
+            steps.retain(|step| !matches!(step.action, Action::Shutdown { .. }));
+        }
+        if network != Network::Reliable {
+            steps.push(generator.network_fault(network));
         }
         steps.sort_by_key(|step| step.at);
         Self { seed, replicas, steps }
@@ -287,13 +299,22 @@ impl Generator {
         Step { at, replica, action }
     }
 
-    /// The outage hits the first replica, which is never shut down. Another one could end during
+    /// The fault hits the first replica, which is never shut down. Another one could end during
     /// its outage, and leave its locks to expire.
-    fn outage(&mut self) -> Step {
+    fn network_fault(&mut self, network: Network) -> Step {
+        let rng = &mut self.rng;
+        let at = ms(rng.choice([0, 0, 50, 200, 600]).unwrap());
+        let fault = match rng.u8(..4) {
+            // Long enough for the circuit breaker.
+            _ if network == Network::LosesNode => NetworkFault::Outage(ms(7_000)),
+            0 => NetworkFault::DeadConnections,
+            1 => NetworkFault::Pauses,
+            _ => NetworkFault::Outage(ms(rng.choice([100, 1_000, 2_500]).unwrap())),
+        };
         Step {
-            at: ms(self.rng.choice([0, 0, 50, 200, 600]).unwrap()),
+            at,
             replica: 0,
-            action: Action::Outage(ms(self.rng.choice([100, 1_000, 2_500]).unwrap())),
+            action: Action::Network(fault),
         }
     }
 }
@@ -312,7 +333,7 @@ impl fmt::Display for Program {
                 Action::ForceRelease(key) => writeln!(f, "force_release({key})")?,
                 Action::RestartWorker => writeln!(f, "restart the worker")?,
                 Action::Shutdown { grace } => writeln!(f, "shutdown({grace:?})")?,
-                Action::Outage(length) => writeln!(f, "an outage of {length:?}")?,
+                Action::Network(fault) => writeln!(f, "{fault:?}")?,
             }
         }
         Ok(())

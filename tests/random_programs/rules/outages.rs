@@ -1,20 +1,29 @@
 //! When a call may go on without a lock, and what its body then sees.
 
 use lock_runtime::Lease;
+use tokio::time::Instant;
 
+use crate::functions::Lock;
 use crate::history::History;
 
 impl History {
     /// Call this before a body starts. Forgets the locks that its call has gone on without.
-    pub(crate) fn find_missing_locks(&mut self, call: usize, current: Option<&Lease>) {
+    pub(crate) fn find_missing_locks(
+        &mut self,
+        call: usize,
+        current: Option<&Lease>,
+        was_away: impl Fn(&Lock, Instant) -> bool,
+    ) {
         for lock in self.calls[call].locks.clone() {
             if !lock.has("on_unavailable") || self.has_logged_grant(call, &lock.key) {
                 continue;
             }
             self.note(format!("call {call} goes on without {}", lock.key));
             self.calls[call].locks.retain(|other| other.key != lock.key);
-            // With a real clock, a stall of the machine is an outage too.
-            self.check(self.has_real_clock, "only an outage lets a call go on without a lock");
+            self.check(
+                was_away(&lock, self.calls[call].began),
+                "no body runs unlocked unless its server was away",
+            );
             self.check(
                 self.warnings("runs without its lock", &self.calls[call]) > 0,
                 "a run without a lock is a warning",

@@ -21,7 +21,8 @@ use crate::program::{Node, Order, Place, Revocation, TieSpan};
 /// Does what the call's [`Node`] says, and tells the history of each poll and of a drop.
 pub(crate) async fn body(replica: &Replica, call: usize) -> Result<Reply, Error> {
     let node = Arc::clone(&replica.history().calls[call].node);
-    replica.history().find_missing_locks(call, current().as_ref());
+    let was_away = |lock: &_, since| replica.was_away(lock, since);
+    replica.history().find_missing_locks(call, current().as_ref(), was_away);
     if replica.history().calls[call].locks.is_empty() {
         // Nothing is promised to a body without a lease, so the history has no entry for it.
         sleep(node.work).await;

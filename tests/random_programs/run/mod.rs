@@ -2,6 +2,7 @@
 
 pub(crate) mod body;
 mod closures;
+pub(crate) mod network;
 pub(crate) mod replica;
 mod ties;
 
@@ -11,9 +12,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Proxy, Server, Stopwatch, TIMEOUT, spawn};
+use lock_tests::{Server, Stopwatch, TIMEOUT, spawn};
 use tokio::time::{sleep, timeout};
 
+use self::network::{Absences, Link};
 use self::replica::{Replica, Shared};
 use self::ties::Database;
 use crate::history::History;
@@ -38,8 +40,10 @@ pub(crate) enum Setup {
     Server(String),
     /// A PostgreSQL server, on which bodies also tie transactions.
     ServerWithTies(String),
-    /// A server that the first replica cannot reach for a while.
-    ServerWithOutage(Box<dyn Server>),
+    /// A server whose network fails for the first replica, and when it has been slow for all.
+    FaultyNetwork(Box<dyn Server>, Arc<Absences>),
+    /// Each program has a cluster of its own, which loses a node.
+    FaultyCluster,
 }
 
 impl Setup {
@@ -48,10 +52,16 @@ impl Setup {
         Self::ServerWithTies(url)
     }
 
+    pub(crate) fn with_faulty_network(server: Box<dyn Server>) -> Self {
+        let slow = network::watch(server.url(), "witness".to_owned());
+        Self::FaultyNetwork(server, slow)
+    }
+
     pub(crate) fn network(&self) -> Network {
         match self {
             Self::InMemory | Self::Server(_) | Self::ServerWithTies(_) => Network::Reliable,
-            Self::ServerWithOutage(_) => Network::FailsOnce,
+            Self::FaultyNetwork(..) => Network::FailsOnce,
+            Self::FaultyCluster => Network::LosesNode,
         }
     }
 }
@@ -72,8 +82,13 @@ pub(crate) fn run(program: &Program, setup: &Setup) -> History {
     }
     let runtime = runtime.enable_time().start_paused(!has_real_clock).build().unwrap();
     let ended = catch_unwind(AssertUnwindSafe(|| {
+        let link = match setup {
+            Setup::FaultyNetwork(server, slow) => Some(Link::to(&**server, slow, namespace(program))),
+            Setup::FaultyCluster => Some(Link::to_new_cluster(namespace(program))),
+            _ => None,
+        };
         let turn = has_real_clock.then(|| CONNECTING.lock());
-        let replicas = runtime.block_on(connect(program, setup, &history));
+        let replicas = runtime.block_on(connect(program, setup, link, &history));
         drop(turn);
         runtime.block_on(async move { timeout(PROGRAM_LIMIT, execute(program, &replicas)).await })
     }));
@@ -83,25 +98,25 @@ pub(crate) fn run(program: &Program, setup: &Setup) -> History {
     history
 }
 
-async fn connect(program: &Program, setup: &Setup, history: &Arc<Mutex<History>>) -> Vec<Replica> {
-    let url = match setup {
-        Setup::InMemory => format!("memory://program-{}", program.seed),
-        Setup::Server(url) | Setup::ServerWithTies(url) => url.clone(),
-        Setup::ServerWithOutage(server) => server.url(),
-    };
-    let proxy = match setup {
-        Setup::ServerWithOutage(server) => Some(Proxy::to(&**server)),
-        _ => None,
-    };
-    let builder = LockManager::builder()
-        .url(url)
-        .default_wait(DEFAULT_WAIT)
-        .namespace(format!("program-{}:", program.seed));
+fn namespace(program: &Program) -> String {
+    format!("program-{}:", program.seed)
+}
+
+async fn connect(program: &Program, setup: &Setup, link: Option<Link>, history: &Arc<Mutex<History>>) -> Vec<Replica> {
     let mut managers = Vec::new();
     for index in 0..program.replicas.len() {
-        let mut builder = builder.clone().owner(format!("replica-{index}"));
-        if let (0, Some(proxy)) = (index, &proxy) {
-            builder = builder.url(proxy.url()).outage_timeout(OUTAGE_TIMEOUT);
+        let url = match (setup, &link) {
+            (_, Some(link)) => link.url_for(index),
+            (Setup::Server(url) | Setup::ServerWithTies(url), None) => url.clone(),
+            (_, None) => format!("memory://program-{}", program.seed),
+        };
+        let mut builder = LockManager::builder()
+            .url(url)
+            .default_wait(DEFAULT_WAIT)
+            .namespace(namespace(program))
+            .owner(format!("replica-{index}"));
+        if index == 0 && link.is_some() {
+            builder = builder.outage_timeout(OUTAGE_TIMEOUT);
         }
         managers.push(when_available(async || builder.clone().connect().await).await);
     }
@@ -112,7 +127,7 @@ async fn connect(program: &Program, setup: &Setup, history: &Arc<Mutex<History>>
     let shared = Arc::new(Shared {
         history: Arc::clone(history),
         database,
-        proxy,
+        link,
         clock: tokio::sync::Mutex::new(()),
     });
     (0..managers.len())

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use lock_runtime::{LockManager, shield};
-use lock_tests::Proxy;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
 
 use super::OnDrop;
+use super::network::Link;
 use super::ties::Database;
-use crate::functions::{Arguments, Error, Reply};
+use crate::functions::{Arguments, Error, Lock, Reply};
 use crate::history::{Call, ForcedRelease, History, Outcome, WorkerId};
-use crate::program::{Action, Node, Step};
+use crate::program::{Action, NetworkFault, Node, Step};
 
 const WORKER_GRACE: Duration = Duration::from_millis(700);
 
@@ -26,6 +26,7 @@ pub(crate) struct Replica {
     pub(crate) own: LockManager,
     /// The next replica's manager, for a function that has two.
     pub(crate) other: LockManager,
+    other_index: usize,
     /// `Some` in the value that a worker passes to its jobs.
     pub(super) worker: Option<WorkerId>,
     restart_worker: Arc<Notify>,
@@ -36,18 +37,20 @@ pub(crate) struct Replica {
 pub(super) struct Shared {
     pub(super) history: Arc<Mutex<History>>,
     pub(super) database: Option<Database>,
-    /// Between the first replica and the server, if the program has an outage.
-    pub(super) proxy: Option<Proxy>,
+    /// `Some` if the program has a network fault.
+    pub(super) link: Option<Link>,
     /// Held by the task that advances a paused clock.
     pub(super) clock: tokio::sync::Mutex<()>,
 }
 
 impl Replica {
     pub(super) fn new(index: usize, managers: &[LockManager], shared: Arc<Shared>) -> Self {
+        let other_index = (index + 1) % managers.len();
         Self {
             index,
             own: managers[index].clone(),
-            other: managers[(index + 1) % managers.len()].clone(),
+            other: managers[other_index].clone(),
+            other_index,
             worker: None,
             restart_worker: Arc::default(),
             shared,
@@ -65,18 +68,26 @@ impl Replica {
             Action::ForceRelease(key) => self.force_release(key).await,
             Action::RestartWorker => self.restart_worker.notify_one(),
             Action::Shutdown { grace } => self.shut_down(grace).await,
-            Action::Outage(length) => self.lose_server_for(length).await,
+            Action::Network(fault) => self.break_network(fault).await,
         }
     }
 
-    async fn lose_server_for(&self, length: Duration) {
-        let proxy = self.shared.proxy.as_ref().expect("this setup has no outages");
-        self.history().note("the outage begins".to_owned());
-        proxy.refuse(true);
-        proxy.cut();
-        sleep(length).await;
-        proxy.refuse(false);
-        self.history().note("the outage ends".to_owned());
+    async fn break_network(&self, fault: NetworkFault) {
+        let link = self.shared.link.as_ref().expect("this setup has no network faults");
+        self.history().note(format!("{fault:?} begins"));
+        link.fail(fault, &self.own).await;
+        self.history().note(format!("{fault:?} ends"));
+    }
+
+    /// Returns true if the server of `lock` has been away for its manager `since` then.
+    pub(super) fn was_away(&self, lock: &Lock, since: Instant) -> bool {
+        let replica = if lock.manager() == "other" {
+            self.other_index
+        } else {
+            self.index
+        };
+        let link = self.shared.link.as_ref();
+        link.is_some_and(|link| link.was_away(replica, &lock.key, since.into_std()))
     }
 
     pub(super) async fn force_release(&self, key: char) {

@@ -13,6 +13,7 @@ mod exit;
 mod fork;
 mod lock;
 mod nested;
+mod optional;
 mod periodic;
 mod queue;
 mod stores;
@@ -31,12 +32,13 @@ fn main() {
         ["lock", ref arguments @ ..] => lock::run(arguments),
         ["mysql"] => stores::serve_mysql(),
         ["nested", url] => nested::run(url),
+        ["optional", url] => optional::run(url),
         ["periodic", ref arguments @ ..] => periodic::run(arguments),
         ["queue", ref arguments @ ..] => queue::run(arguments),
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | cron | etcd | exit | fork | kubernetes | lock | mysql | nested | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | cron | etcd | exit | fork | kubernetes | lock | mysql | nested | optional | periodic | queue | sqlite, and its arguments"
         ),
     }
 }

@@ -180,17 +180,31 @@ impl PgBouncer {
 
     fn start(port: u16, mode: &str, size: u32) -> Self {
         let process = ServerProcess::new();
-        process.write("users", "\"shop\" \"\"\n\"limited\" \"\"\n");
+        process.write("users", "\"shop\" \"\"\n\"limited\" \"\"\n\"postgres\" \"\"\n");
         let settings = format!(
             "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\nunix_socket_dir =\n\
              auth_type = trust\nauth_file = users\npool_mode = {mode}\nserver_round_robin = 1\nserver_login_retry = 0.1\n\
-             max_client_conn = 500\ndefault_pool_size = {size}\nlog_connections = 0\n",
+             max_client_conn = 500\ndefault_pool_size = {size}\nlog_connections = 0\nadmin_users = postgres\n",
             port, process.port
         );
         process.write("pgbouncer.ini", &settings);
         let mut pooler = Self(process);
         pooler.restart();
         pooler
+    }
+
+    /// Runs a command of the admin console, such as `PAUSE`.
+    pub fn admin(&self, command: &str) {
+        run_sql(self.port(), "pgbouncer", command);
+    }
+
+    /// Sends the next transactions to `server`. The clients stay connected.
+    pub fn lead_to(&self, server: &PostgresServer) {
+        let settings = std::fs::read_to_string(self.0.folder.join("pgbouncer.ini")).unwrap();
+        let (_, rest) = settings.split_once("[pgbouncer]").unwrap();
+        let databases = format!("[databases]\n* = host=127.0.0.1 port={}\n", server.port());
+        self.0.write("pgbouncer.ini", &format!("{databases}[pgbouncer]{rest}"));
+        self.admin("RELOAD");
     }
 
     /// Kills the pooler, and starts it again.
