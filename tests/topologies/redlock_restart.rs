@@ -6,7 +6,8 @@ use lock_runtime::{LockGuard, LockManager};
 use lock_tests::{RedlockGroup, TIMEOUT, eventually, until_renewed, within};
 
 use crate::support::{
-    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_not_granted, next_fence, two_managers,
+    CALL_LIMIT, LONG, acquire_when_available, assert_acquires, assert_not_granted, assert_unavailable, next_fence,
+    two_managers,
 };
 
 /// The longest ttl in the tests that measure when a restarted server votes again.
@@ -36,6 +37,46 @@ async fn hold_and_lose_majority(holder: &LockManager, group: &mut RedlockGroup) 
 fn cut_off(group: &RedlockGroup, member: usize) {
     group.proxy(member).refuse(true);
     group.proxy(member).cut();
+}
+
+#[tokio::test]
+async fn new_servers_grant_first_lock_after_connect_lazy() {
+    let group = RedlockGroup::start(3);
+    let manager = LockManager::connect_lazy(group.url()).unwrap();
+    let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+}
+
+#[tokio::test]
+async fn call_before_new_servers_are_reachable_does_not_delay_their_votes() {
+    let group = RedlockGroup::behind_proxies(3);
+    let builder = LockManager::builder().url(group.url()).default_ttl(LONG);
+    let manager = builder.connect_lazy().unwrap();
+    for member in 0..3 {
+        cut_off(&group, member);
+    }
+    assert_unavailable(&manager, "job").await;
+    for member in 0..3 {
+        group.proxy(member).refuse(false);
+    }
+    let _guard = acquire_when_available(&manager, "job").await;
+}
+
+#[tokio::test]
+async fn manager_remembers_ttl_that_all_servers_have_lost() {
+    let mut group = RedlockGroup::start(3);
+    let manager = LockManager::connect_lazy(group.url()).unwrap();
+    let _guard = manager.lock("job").ttl(LONG).never_renew().acquire().await.unwrap();
+    for member in &mut group.members {
+        member.kill();
+    }
+    for member in &mut group.members {
+        member.restart();
+    }
+    eventually("the servers are barred from voting", TIMEOUT, async || {
+        let error = assert_unavailable(&manager, "job").await;
+        error.to_string().contains("may have forgotten locks")
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -20,6 +20,7 @@ use crate::backend::redis::release::Wake;
 use crate::backend::{
     Acquired, AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Fences,
 };
+use crate::background::runtime::Deadline;
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 
@@ -70,10 +71,15 @@ impl QuorumServers {
         self: &Arc<Self>,
         claim: &Claim,
         ttl: Duration,
-        timeout: Duration,
+        mut timeout: Duration,
     ) -> BackendResult<Acquired> {
         let background = self.background()?;
         let clock = background.clock;
+        if !self.restart_guard.has_recorded_ttl() {
+            let deadline = Deadline::after(&background, timeout);
+            Box::pin(self.connect_to_majority(&deadline)).await?;
+            timeout = deadline.left();
+        }
         let started_at = clock.now();
         let pending_claim = self.add_claim(claim);
         let mut unfinished = UnfinishedClaim {
@@ -143,6 +149,28 @@ impl QuorumServers {
         };
         unfinished.is_granted = true;
         Ok(Acquired::granted(Fences::one(fence)))
+    }
+
+    /// Waits until a majority may vote. A new server looks like a restarted one as soon as a ttl is
+    /// recorded here or on any server, so the first vote request would bar those not yet checked.
+    async fn connect_to_majority(&self, deadline: &Deadline) -> BackendResult<()> {
+        let connect = async |(server, member): (usize, &RedisBackend)| (server, member.connect(deadline).await);
+        let mut attempts: FuturesUnordered<_> = self.members.iter().enumerate().map(connect).collect();
+        let mut connected = 0;
+        let mut failures = Vec::new();
+        while let Some((server, attempt)) = attempts.next().await {
+            if attempt.is_err() {
+                self.health[server].record(&attempt);
+            }
+            match attempt {
+                Ok(()) => connected += 1,
+                Err(failure) => failures.push(failure),
+            }
+            if connected >= self.quorum() {
+                return Ok(());
+            }
+        }
+        Err(no_majority(failures, "processed the lock request"))
     }
 
     fn observe_votes(&self, grants: &GrantedVotes) {

@@ -78,8 +78,13 @@ impl RestartGuard {
         KeyNames::new(&self.namespace)
     }
 
+    /// Call this before a vote request is sent. From then on, a server without a marker must wait.
     pub(super) fn record_ttl(&self, ttl: Duration) {
         self.longest_ttl.fetch_max(millis(ttl), Ordering::Relaxed);
+    }
+
+    pub(super) fn has_recorded_ttl(&self) -> bool {
+        self.longest_ttl().is_some()
     }
 
     fn longest_ttl(&self) -> Option<Duration> {

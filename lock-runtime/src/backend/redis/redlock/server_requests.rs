@@ -12,6 +12,7 @@ use crate::backend::redis::reply::{self, remaining, unexpected};
 use crate::backend::redis::scripts::{ACQUIRE_VOTE, RAISE_FENCE};
 use crate::backend::redis::{RedisBackend, millis};
 use crate::backend::{AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Released};
+use crate::background::runtime::Deadline;
 use crate::fence::Fence;
 
 /// One server's reply to a request for the lock.
@@ -89,6 +90,11 @@ pub(super) fn release_vote_script(claim: &Claim, leave: AfterRelease, wake: Wake
 }
 
 impl RedisBackend {
+    /// Opens the connection, unless it is open. Fails if this server may not vote yet.
+    pub(super) async fn connect(&self, deadline: &Deadline) -> BackendResult<()> {
+        self.0.topology.connection("", deadline).await.map(drop)
+    }
+
     /// Asks this server to grant the lock. `may_send` is called with the connection just before
     /// each send; if it returns false, nothing is sent and the call fails.
     pub(super) async fn vote(
