@@ -1,6 +1,19 @@
-//! A mutex without poisoning.
+//! A mutex without poisoning, and the atomics whose order a test checks. In unit tests, each use is
+//! a point at which shuttle may switch threads.
 
-use std::sync::{MutexGuard, PoisonError};
+#[cfg(test)]
+pub(crate) mod test_threads;
+
+#[cfg(not(test))]
+use std::sync::Mutex as InnerMutex;
+use std::sync::PoisonError;
+#[cfg(not(test))]
+pub(crate) use std::sync::{MutexGuard, atomic::AtomicBool, atomic::AtomicU8};
+
+#[cfg(test)]
+use self::test_threads::Mutex as InnerMutex;
+#[cfg(test)]
+pub(crate) use self::test_threads::{AtomicBool, AtomicU8, MutexGuard};
 
 /// A std mutex that ignores poisoning. The data stays valid after a panic, because no code in this
 /// crate panics between two related updates.
@@ -8,11 +21,11 @@ use std::sync::{MutexGuard, PoisonError};
 /// Hold it only briefly. Do not wake a task or drop a lease while holding it, because both can run
 /// arbitrary code.
 #[derive(Debug, Default)]
-pub(crate) struct Mutex<T>(std::sync::Mutex<T>);
+pub(crate) struct Mutex<T>(InnerMutex<T>);
 
 impl<T> Mutex<T> {
     pub(crate) const fn new(value: T) -> Self {
-        Self(std::sync::Mutex::new(value))
+        Self(InnerMutex::new(value))
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {

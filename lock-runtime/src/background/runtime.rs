@@ -252,6 +252,7 @@ mod tests {
     use std::future::ready;
 
     use super::*;
+    use crate::sync::test_threads::{interleave, spawn};
 
     fn ms(count: u64) -> Duration {
         Duration::from_millis(count)
@@ -282,5 +283,45 @@ mod tests {
         assert!(futures_util::poll!(&mut waits).is_pending());
         runtime.stop();
         assert_eq!(waits.await, Err(Elapsed));
+    }
+
+    #[test]
+    fn threads_are_woken_while_timer_plans_its_next_wake_up() {
+        interleave(|| async {
+            let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(Handle::current()));
+            let _distant = runtime.alarm(runtime.clock.now().plus(ms(1 << 30)), Waker::noop().clone());
+            tokio::spawn(async {
+                loop {
+                    tokio::time::advance(ms(1)).await;
+                }
+            });
+            let threads = [ms(1), ms(2)].map(|time| {
+                let runtime = Arc::clone(&runtime);
+                spawn(async move {
+                    let began = runtime.clock.now();
+                    runtime.sleep(time).await;
+                    runtime.sleep(time).await;
+                    assert!(runtime.clock.now().since(began) >= time * 2);
+                })
+            });
+            for thread in threads {
+                thread.await;
+            }
+        });
+    }
+
+    #[test]
+    fn threads_that_begin_to_wait_are_woken_by_stop() {
+        interleave(|| async {
+            let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(Handle::current()));
+            let threads = [(); 2].map(|()| {
+                let runtime = Arc::clone(&runtime);
+                spawn(async move { runtime.timeout_at(BootInstant::NEVER, pending::<()>()).await })
+            });
+            runtime.stop();
+            for thread in threads {
+                assert_eq!(thread.await, Err(Elapsed));
+            }
+        });
     }
 }

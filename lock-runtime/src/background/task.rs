@@ -140,6 +140,7 @@ mod tests {
     use std::task::{Context, Poll, Wake};
 
     use super::*;
+    use crate::sync::test_threads::{interleave, spawn};
 
     #[tokio::test]
     async fn request_begins_at_once_and_ends_without_its_caller() {
@@ -244,5 +245,49 @@ mod tests {
         assert_eq!(spawned_before.join().now_or_never(), Some(None));
         assert_eq!(spawned_after.join().now_or_never(), Some(None));
         assert_eq!(woken_later.join().now_or_never(), Some(None));
+    }
+
+    #[test]
+    fn threads_lose_no_request_and_keep_their_order() {
+        let orders = interleave(|| async {
+            let executor = Executor::new(Handle::current());
+            let order = Arc::new(Mutex::new(String::new()));
+            let threads = [["a", "b"], ["x", "y"]].map(|names| {
+                let executor = Arc::clone(&executor);
+                let order = Arc::clone(&order);
+                spawn(async move {
+                    let tasks = names.map(|name| {
+                        let order = Arc::clone(&order);
+                        executor.spawn(async move { order.lock().push_str(name) })
+                    });
+                    for task in tasks {
+                        task.join().await.unwrap();
+                    }
+                })
+            });
+            for thread in threads {
+                thread.await;
+            }
+            order.lock().clone()
+        });
+        assert_eq!(Vec::from_iter(orders), ["abxy", "axby", "axyb", "xaby", "xayb", "xyab"]);
+    }
+
+    #[test]
+    fn threads_learn_that_runtime_shuts_down_meanwhile() {
+        let outputs = interleave(|| async {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let executor = Executor::new(runtime.handle().clone());
+            let (reply, replied) = oneshot::channel::<()>();
+            let begins = Arc::clone(&executor);
+            let begun_here = spawn(async move { begins.begin_here(replied.map(drop)).join().await });
+            let spawned = spawn(async move { executor.spawn(async {}).join().await });
+            let woken = spawn(async move { drop(reply) });
+            runtime.shutdown_background();
+            woken.await;
+            (begun_here.await, spawned.await)
+        });
+        // A request that needs only its first poll needs no runtime.
+        assert_eq!(Vec::from_iter(outputs), [(None, None), (Some(()), None)]);
     }
 }

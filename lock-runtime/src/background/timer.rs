@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use slab::Slab;
 use tokio::sync::Notify;
 
 use crate::background::clock::BootInstant;
-use crate::sync::Mutex;
+use crate::sync::{AtomicBool, Mutex};
 
 /// An empty timer frees its memory if its capacity exceeds this.
 const KEPT_CAPACITY: usize = 1_024;

@@ -34,7 +34,7 @@
 //! Work that begins beside a shutdown first takes a token, and then checks the phase. A shutdown
 //! first sets the phase, and then looks at the tokens. So at least one of them sees the other.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::time::Duration;
 
 use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
@@ -42,6 +42,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::{TaskTrackerToken, TrackedFuture};
 
 use crate::options::Caller;
+use crate::sync::AtomicU8;
 
 /// With `on_lost = "abort"`, a body is dropped at its next poll, so this can be short.
 pub(crate) const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);

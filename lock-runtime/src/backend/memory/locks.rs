@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound;
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use uuid::Uuid;
@@ -19,7 +19,7 @@ use crate::background::clock::{BootInstant, Clock};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 use crate::options::LockMode;
-use crate::sync::Mutex;
+use crate::sync::{Mutex, MutexGuard};
 
 #[derive(Default)]
 pub(crate) struct LockTable {

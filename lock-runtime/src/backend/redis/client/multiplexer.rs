@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::backend::net::stream::Stream;
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::fork::Process;
 use crate::background::runtime::boxed;
-use crate::sync::Mutex;
+use crate::sync::{AtomicBool, Mutex};
 
 /// A connection is quiet with up to this many operations in flight.
 const QUIET_OPERATIONS: usize = 4;
@@ -382,6 +382,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::*;
+    use crate::sync::test_threads::{interleave, spawn};
 
     /// Returns a connection whose socket has room for 64 bytes, and the server's end.
     async fn connection() -> (Multiplexer, DuplexStream) {
@@ -418,5 +419,41 @@ mod tests {
         assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
         let error = connection.command(&cmd("PING")).await.unwrap_err();
         assert!(error.to_string().contains("no request"), "{error}");
+    }
+
+    /// A command is also a valid reply, so the server only echoes.
+    async fn echoing_connection() -> Multiplexer {
+        // Open it on another real thread, so that `send` does not take its caller for the driver.
+        let runtime = tokio::runtime::Handle::current();
+        let open = || {
+            let _entered = runtime.enter();
+            connection().now_or_never().unwrap()
+        };
+        let (connection, server) = thread::scope(|scope| scope.spawn(open).join().unwrap());
+        let (mut requests, mut replies) = tokio::io::split(server);
+        tokio::spawn(async move { tokio::io::copy(&mut requests, &mut replies).await });
+        connection
+    }
+
+    #[test]
+    fn threads_get_their_own_replies() {
+        interleave(|| async {
+            let connection = echoing_connection().await;
+            // The socket has no room for a long command, so the driver must write the rest.
+            let threads = [("a", [1, 100]), ("b", [100, 1])].map(|(letter, lengths)| {
+                let connection = connection.clone();
+                spawn(async move {
+                    for name in lengths.map(|length| letter.repeat(length)) {
+                        let commands = [cmd(&name)];
+                        let (replies, _) = connection.send(Operation::Commands(&commands), None).await.unwrap();
+                        let echo = Value::Array(vec![Value::BulkString(name.into())]);
+                        assert_eq!(Vec::from_iter(replies.into_values()), [echo]);
+                    }
+                })
+            });
+            for thread in threads {
+                thread.await;
+            }
+        });
     }
 }
