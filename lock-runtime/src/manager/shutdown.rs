@@ -32,8 +32,9 @@ pub(crate) async fn run(manager: &Arc<ManagerInner>, grace: Duration) {
                 tracing::debug!(%error, "a concurrent `shutdown` call has already shut down the manager");
             }
         }
-        // The manager was never used. Skip `work`, whose timers need a tokio runtime.
-        None if manager.acquirers().is_empty() => enter(manager, ShutdownPhase::Closed),
+        // The manager was never used. Skip `work`, whose timers need a tokio runtime. A call that
+        // starts the background thread just now is refused, so it leaves nothing to wait for.
+        None if manager.on_caller_runtimes.lock().is_empty() => enter(manager, ShutdownPhase::Closed),
         None => work.await,
     }
     for acquirer in manager.acquirers() {
