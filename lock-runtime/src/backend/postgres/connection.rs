@@ -21,6 +21,7 @@ use uuid::Uuid;
 use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
 use super::error::{classify, unreadable_reply, unusable_server};
+use super::statement_id::StatementId;
 use super::statements::{Batch, STATEMENTS};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
@@ -68,7 +69,8 @@ pub(super) struct Connection {
     /// The latency of a query that does not wait for the disk, measured at login.
     pub(super) round_trip: Duration,
     /// When the server started, which tells servers apart. A promoted standby has the
-    /// `system_identifier` of its former primary, and a pooler hides the address.
+    /// `system_identifier` of its former primary, and a pooler hides the address. A pooler may lead
+    /// to another server after the login.
     pub(super) server_start: SystemTime,
     /// The id of the server process that handled the first query (`pg_backend_pid()`).
     process: i32,
@@ -82,7 +84,8 @@ pub(super) struct Connection {
     is_unconfirmed: Arc<AtomicBool>,
     /// Reads and writes the stream.
     _driver: AbortOnDropHandle<()>,
-    /// Cancelled when the connection breaks.
+    /// Cancelled when the connection breaks, gets a stray reply, or leads to a former primary. Its
+    /// owner then drops it.
     pub(super) closed: CancellationToken,
     /// The payload of a test notification for this connection.
     probe: Uuid,
@@ -131,7 +134,7 @@ impl Connection {
         let watched = Arc::clone(&writes);
         let driver = AbortOnDropHandle::new(tokio::spawn(async move { watched.drive(driver).await }));
         let sent = Instant::now();
-        let row = query_primary(&client, CHECK_SERVER, &[]).await?;
+        let row = query_primary(&client, &closed, CHECK_SERVER, &[]).await?;
         let round_trip = sent.elapsed();
         if let Some(problem) = row.try_get(0).map_err(classify)? {
             return Err(unusable_server(problem));
@@ -172,7 +175,7 @@ impl Connection {
     pub(super) async fn prepare(&self) -> BackendResult<()> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
-            let configured = query_primary(&self.client, "SELECT distributed_lock.configure(false)", &[]);
+            let configured = self.query("SELECT distributed_lock.configure(false)", &[]);
             let (statements, _) = try_join(try_join_all(prepared).map_err(classify), configured).await?;
             self.prepared.get_or_init(|| statements);
         }
@@ -184,7 +187,7 @@ impl Connection {
     /// `stalled` is unknown, so any slow request of this library in the database counts.
     pub(super) async fn is_server_slow(&self, stalled: &Self) -> BackendResult<bool> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
-        let row = query_primary(&self.client, IS_SERVER_SLOW, &[(&process, Type::INT4)]).await?;
+        let row = self.query(IS_SERVER_SLOW, &[(&process, Type::INT4)]).await?;
         row.try_get(0).map_err(classify)
     }
 
@@ -210,19 +213,24 @@ impl Connection {
     pub(super) async fn send_probe_to(&self, receiver: &Self) -> BackendResult<()> {
         let query = format!("SELECT pg_notify('{PROBE_CHANNEL}', $1)");
         let payload = receiver.probe.to_string();
-        query_primary(&self.client, &query, &[(&payload, Type::TEXT)])
-            .await
-            .map(drop)
+        self.query(&query, &[(&payload, Type::TEXT)]).await.map(drop)
+    }
+
+    pub(super) async fn query(&self, query: &str, parameters: &[(&(dyn ToSql + Sync), Type)]) -> BackendResult<Row> {
+        query_primary(&self.client, &self.closed, query, parameters).await
     }
 
     pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> BackendResult<T> {
-        let row = query_primary(&self.client, query, &[]).await?;
+        let row = self.query(query, &[]).await?;
         row.try_get(0).map_err(classify)
     }
 
     /// Runs requests in one transaction, and returns their replies. Concurrent calls send their
     /// statements in the order in which their futures are first polled.
     pub(super) async fn run(&self, mut batch: Batch) -> BackendResult<Vec<Value>> {
+        if self.closed.is_cancelled() {
+            return Err(BackendError::transient("the connection to PostgreSQL was closed"));
+        }
         // Registering before the query is queued is safe: the driver runs on this thread, so it
         // cannot run in between.
         self.writes.notify_when_written(std::mem::take(&mut batch.written));
@@ -243,7 +251,7 @@ impl Connection {
                           check the standby in `pg_stat_replication`";
             return Err(BackendError::unknown(Away::Refusing, reason));
         }
-        let row = row.map_err(classify).map_err(|mut failure| {
+        let row = batch.id.accept(row, &self.closed).map_err(|mut failure| {
             // With a `credentials` callback, every error is retryable: a short-lived role may have
             // lost its permissions, and the next connection logs in with a new role.
             if self.endpoint.credentials.is_some() {
@@ -297,7 +305,18 @@ impl Connection {
 }
 
 /// Runs a query that returns one row. The comment keeps Pgpool-II from sending it to a standby.
-async fn query_primary(client: &Client, query: &str, parameters: &[(&(dyn ToSql + Sync), Type)]) -> BackendResult<Row> {
-    let query = format!("/*NO LOAD BALANCE*/ {query}");
-    client.query_typed_one(&query, parameters).await.map_err(classify)
+async fn query_primary(
+    client: &Client,
+    closed: &CancellationToken,
+    query: &str,
+    parameters: &[(&(dyn ToSql + Sync), Type)],
+) -> BackendResult<Row> {
+    let id = StatementId::new();
+    let mut parameters = parameters.to_vec();
+    parameters.push((&id.0, Type::INT8));
+    let query = format!(
+        "/*NO LOAD BALANCE*/ SELECT *, ${} FROM ({query}) reply",
+        parameters.len()
+    );
+    id.accept(client.query_typed_one(&query, &parameters).await, closed)
 }

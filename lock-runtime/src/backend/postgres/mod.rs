@@ -32,6 +32,7 @@ mod pool;
 mod privileges;
 pub(crate) mod schema;
 mod ssl_mode;
+mod statement_id;
 mod statements;
 mod subscriptions;
 

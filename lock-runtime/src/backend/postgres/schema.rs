@@ -41,7 +41,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 30,
+    version: 31,
     sql: SCHEMA,
 };
 

@@ -8,12 +8,21 @@ use tokio_postgres::types::{ToSql, Type};
 
 use super::json;
 use super::lock_requests::Request;
+use super::statement_id::StatementId;
 
 pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
-    ("CALL distributed_lock.run($1)", &[Type::TEXT]),
+    ("CALL distributed_lock.run($1, $2)", &[Type::TEXT, Type::INT8]),
     (
-        "CALL distributed_lock.run_one_lock($1, $2, $3::uuid, $4::uuid, $5, $6)",
-        &[Type::TEXT, Type::TEXT, Type::TEXT, Type::TEXT, Type::TEXT, Type::INT8],
+        "CALL distributed_lock.run_one_lock($1, $2, $3::uuid, $4::uuid, $5, $6, $7)",
+        &[
+            Type::TEXT,
+            Type::TEXT,
+            Type::TEXT,
+            Type::TEXT,
+            Type::TEXT,
+            Type::INT8,
+            Type::INT8,
+        ],
     ),
 ];
 
@@ -87,6 +96,7 @@ impl From<Request<'_>> for Encoded {
 }
 
 pub(super) struct Batch {
+    pub(super) id: StatementId,
     pub(super) len: usize,
     pub(super) written: Vec<Arc<Notify>>,
     json: String,
@@ -98,6 +108,7 @@ impl Batch {
     pub(super) fn new(requests: Vec<Encoded>) -> Self {
         let texts: Vec<_> = requests.iter().map(|request| &*request.json).collect();
         Self {
+            id: StatementId::new(),
             len: requests.len(),
             written: requests.iter().filter_map(|request| request.written.clone()).collect(),
             json: format!("[{}]", texts.join(",")),
@@ -113,17 +124,18 @@ impl Batch {
     /// Returns the index in [`STATEMENTS`] of the statement that runs this batch, and that
     /// statement's parameters.
     pub(super) fn statement(&self) -> (usize, Vec<&(dyn ToSql + Sync)>) {
-        let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![&self.json];
         let Some(lock) = &self.one_lock else {
-            return (0, parameters);
+            return (0, vec![&self.json, &self.id.0]);
         };
-        parameters.extend_from_slice(&[
+        let parameters: Vec<&(dyn ToSql + Sync)> = vec![
+            &self.json,
             &lock.name,
             &lock.released_token,
             &lock.acquired_token,
             &lock.value,
             &lock.ttl_ms,
-        ]);
+            &self.id.0,
+        ];
         (1, parameters)
     }
 }

@@ -277,8 +277,7 @@ impl Dispatcher {
                     Err(error) => self.on_failure(owner, statement, error),
                 }
             }
-            // The session is now closing, so `expire` takes care of it.
-            session::Event::Broken => {}
+            session::Event::Closed => self.close(owner),
         }
     }
 

@@ -43,6 +43,8 @@ pub(super) struct Session {
     running: VecDeque<Statement>,
     replies: FuturesOrdered<BackendFuture<'static, Vec<Value>>>,
     phase: Phase,
+    /// Resolves with [`Connection::closed`].
+    closed: BoxFuture<'static, ()>,
     /// The task that cancels statements whose requests have timed out.
     cancelling: Option<AbortOnDropHandle<()>>,
     last_reply: Instant,
@@ -57,10 +59,7 @@ pub(super) struct Session {
 }
 
 enum Phase {
-    Open {
-        /// Resolves when the connection breaks.
-        broken: BoxFuture<'static, ()>,
-    },
+    Open,
     Closing,
 }
 
@@ -77,7 +76,8 @@ pub(super) struct Statement {
 
 pub(super) enum Event {
     Reply(Statement, BackendResult<Vec<Value>>),
-    Broken,
+    /// The connection must not be used any more, nor the session be polled again.
+    Closed,
 }
 
 /// The times that matter for a session that owes a reply.
@@ -91,12 +91,13 @@ pub(super) struct Timeouts {
 
 impl Session {
     pub(super) fn new(connection: Connection) -> Self {
-        let broken = Box::pin(connection.closed.clone().cancelled_owned());
+        let closed = Box::pin(connection.closed.clone().cancelled_owned());
         Self {
             connection: Arc::new(connection),
             running: VecDeque::new(),
             replies: FuturesOrdered::new(),
-            phase: Phase::Open { broken },
+            phase: Phase::Open,
+            closed,
             cancelling: None,
             last_reply: Instant::now(),
             slowest: Latency::default(),
@@ -196,7 +197,7 @@ impl Session {
             return;
         };
         debug_assert!(
-            matches!(self.phase, Phase::Open { .. }),
+            matches!(self.phase, Phase::Open),
             "a closing session takes no statement"
         );
         debug_assert!(
@@ -243,11 +244,8 @@ impl Session {
             }
             return Some(Event::Reply(statement, reply));
         }
-        if let Phase::Open { broken } = &mut self.phase
-            && broken.poll_unpin(context).is_ready()
-        {
-            self.begin_closing();
-            return Some(Event::Broken);
+        if self.closed.poll_unpin(context).is_ready() {
+            return Some(Event::Closed);
         }
         None
     }
@@ -292,10 +290,7 @@ impl Session {
 
     /// Takes no more statements.
     pub(super) fn begin_closing(&mut self) {
-        debug_assert!(
-            matches!(self.phase, Phase::Open { .. }),
-            "a session begins to close once"
-        );
+        debug_assert!(matches!(self.phase, Phase::Open), "a session begins to close once");
         self.phase = Phase::Closing;
     }
 

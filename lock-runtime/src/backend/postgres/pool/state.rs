@@ -9,6 +9,7 @@
 //! Abandoned     ── a reply, or a new session replaces it ────────────► Ready
 //! Abandoned     ── no reply for `rules::MAX_SILENCE` ────────────────► Missing
 //! any session   ── an error that a login may cure ───────────────────► Closing, or Missing
+//! any session   ── its connection is closed ─────────────────────────► Missing
 //! Closing       ── no request waits any more ────────────────────────► Missing
 //! ```
 //!

@@ -1,5 +1,7 @@
--- Runs an array of requests in one transaction, and returns a reply for each.
-CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text) LANGUAGE plpgsql AS $$
+-- Runs an array of requests in one transaction, and returns a reply for each. `statement_id` is
+-- returned as it is, so that the client can tell the row from that of another statement.
+CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text, INOUT statement_id bigint)
+LANGUAGE plpgsql AS $$
 DECLARE
   messages text;
 BEGIN
@@ -10,7 +12,9 @@ BEGIN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   END IF;
-  batch := distributed_lock.apply(batch::jsonb);
+  -- The context of an error quotes this text, so the error names its statement too.
+  EXECUTE format('SELECT distributed_lock.apply($1) /* %s */', statement_id)
+  INTO batch USING batch::jsonb;
   messages := coalesce(current_setting('distributed_lock.messages', true), '');
   batch := '[' || batch || messages || ']';
   -- Commit inside the procedure, so that a paused client cannot keep the transaction open.
@@ -22,6 +26,14 @@ BEGIN
     PERFORM pg_notify('distributed_lock', message::text)
     FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
   END IF;
+END $$;
+
+-- Clients before version 31 send no `statement_id`.
+CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text) LANGUAGE plpgsql AS $$
+DECLARE
+  statement_id bigint;
+BEGIN
+  CALL distributed_lock.run(batch, statement_id);
 END $$;
 
 -- Sets the search path and planner options. They apply to the current transaction if `is_local` is
@@ -39,11 +51,11 @@ $$;
 -- order. Falls back to `run` if the lock has a waiter, tie or other holder, unless `refuse` has a
 -- reply.
 --
--- The other parameters repeat the contents of `batch`. Keep the number of expressions low: PL/pgSQL
--- prepares each one again in every transaction.
+-- The parameters in the middle repeat the contents of `batch`. Keep the number of expressions low:
+-- PL/pgSQL prepares each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
   INOUT batch text, lock_name text, released uuid, acquirer uuid,
-  acquirer_value text, lease_ms bigint)
+  acquirer_value text, lease_ms bigint, INOUT statement_id bigint)
 LANGUAGE plpgsql AS $$
 DECLARE
   ignored text := concat(
@@ -87,8 +99,20 @@ BEGIN
   IF replies IS NOT NULL THEN
     batch := replies;
   ELSE
-    CALL distributed_lock.run(batch);
+    CALL distributed_lock.run(batch, statement_id);
   END IF;
+END $$;
+
+-- Clients before version 31 send no `statement_id`.
+CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
+  INOUT batch text, lock_name text, released uuid, acquirer uuid,
+  acquirer_value text, lease_ms bigint)
+LANGUAGE plpgsql AS $$
+DECLARE
+  statement_id bigint;
+BEGIN
+  CALL distributed_lock.run_one_lock(
+    batch, lock_name, released, acquirer, acquirer_value, lease_ms, statement_id);
 END $$;
 
 -- Runs the uncontended acquires and releases of a large batch in bulk. Returns an array with each

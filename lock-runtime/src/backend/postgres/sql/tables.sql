@@ -14,11 +14,11 @@ BEGIN
       'drain the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached '
       'results and the last runs of schedules';
   END IF;
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 30) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 31) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
   -- After the rollback of a deploy, the schema stays as it is.
-  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 30);
+  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 31);
 
   -- Detect a first install by the missing sequence. The `version` table is no indicator: it is also
   -- empty after a schema-only restore.
@@ -143,7 +143,7 @@ BEGIN
 
   -- A copy without data keeps this procedure, and a role that cannot run this script can call it.
   CREATE OR REPLACE PROCEDURE distributed_lock.record_version() LANGUAGE sql
-  AS $$ INSERT INTO distributed_lock.version VALUES (30, 11) ON CONFLICT DO NOTHING $$;
+  AS $$ INSERT INTO distributed_lock.version VALUES (31, 11) ON CONFLICT DO NOTHING $$;
   DELETE FROM distributed_lock.version;
   CALL distributed_lock.record_version();
 END;

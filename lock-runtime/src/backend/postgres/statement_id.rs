@@ -1,0 +1,61 @@
+//! [`StatementId`]: tells a statement's reply from any other.
+//!
+//! The protocol matches replies to statements by their order alone, and a pooler can get that
+//! wrong. An acquire would then believe another's grant. So a statement has an id as its last
+//! parameter, and returns it as its last column. An error has the id in its context, but only if
+//! the procedure `run` has begun its requests.
+//!
+//! A statement that returns no row of ours, such as `LISTEN`, has no id. Nothing but a hint depends
+//! on its reply, and if that was another's, the next statement notices.
+
+use tokio_postgres::error::DbError;
+use tokio_postgres::{Error, Row};
+use tokio_util::sync::CancellationToken;
+
+use super::error::classify;
+use crate::backend::{Applied, Away, BackendError, BackendResult};
+
+/// It is random, because a stray reply can be that of another session or process.
+#[derive(Clone, Copy)]
+pub(super) struct StatementId(pub(super) i64);
+
+impl StatementId {
+    pub(super) fn new() -> Self {
+        Self(fastrand::i64(..))
+    }
+
+    /// Returns the row if it has this id. Cancels the connection's token `closed` unless the reply
+    /// is that row or an error of the server.
+    pub(super) fn accept(self, reply: Result<Row, Error>, closed: &CancellationToken) -> BackendResult<Row> {
+        let failure = match reply {
+            Ok(row) if self.is_in(&row) => return Ok(row),
+            Ok(_) => BackendError::unknown(
+                Away::No,
+                "PostgreSQL's reply was for another statement, so the connection was closed; update the pooler or \
+                 proxy in front of the server",
+            ),
+            Err(error) if error.as_db_error().is_some() => return Err(self.refusal(error)),
+            // A stray reply of another shape is an error of the protocol.
+            Err(error) => classify(error),
+        };
+        closed.cancel();
+        Err(failure)
+    }
+
+    /// An error without this id may be another statement's, so it does not show that this one was
+    /// rolled back. It closes no session, because most such errors are the statement's own.
+    fn refusal(self, error: Error) -> BackendError {
+        let context = error.as_db_error().and_then(DbError::where_);
+        let is_named = context.is_some_and(|context| context.contains(&format!("/* {} */", self.0)));
+        let mut failure = classify(error);
+        if !is_named {
+            failure.applied = Applied::Unknown;
+        }
+        failure
+    }
+
+    fn is_in(self, row: &Row) -> bool {
+        let last = row.len().saturating_sub(1);
+        row.try_get(last).is_ok_and(|id: i64| id == self.0)
+    }
+}
