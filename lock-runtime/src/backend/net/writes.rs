@@ -61,9 +61,14 @@ impl Writes {
         .await;
     }
 
+    /// Records that bytes are left to write after the driver's current poll.
+    pub(crate) fn record_blocked(&self) {
+        self.is_blocked.store(true, Ordering::Relaxed);
+    }
+
     fn record<T>(&self, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if !matches!(poll, Poll::Ready(Ok(_))) {
-            self.is_blocked.store(true, Ordering::Relaxed);
+            self.record_blocked();
         }
         poll
     }

@@ -1,5 +1,5 @@
 //! One connection to the primary. It also works behind a pooler in transaction mode, where it keeps
-//! no session state.
+//! no session state, and has one statement in flight at a time.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +22,7 @@ use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
 use super::error::{classify, unreadable_reply, unusable_server};
 use super::statement_id::StatementId;
+use super::statement_limit::StatementLimit;
 use super::statements::{Batch, STATEMENTS};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
@@ -100,8 +101,9 @@ impl Connection {
         login: Option<&Login>,
         topics: &Arc<Subscriptions>,
     ) -> BackendResult<Self> {
-        let writes = Arc::<Writes>::default();
-        let (client, mut messages) = endpoint.log_in(login, &writes).await?;
+        let limit = StatementLimit::default();
+        let writes = Arc::clone(&limit.writes);
+        let (client, mut messages) = endpoint.log_in(login, &limit).await?;
         let is_unconfirmed = Arc::<AtomicBool>::default();
         let warned = Arc::clone(&is_unconfirmed);
         let subscribers = Arc::clone(topics);
@@ -142,6 +144,9 @@ impl Connection {
         // Detect a connection pooler, which reports a fake process id at login.
         let process: i32 = row.try_get(2).map_err(classify)?;
         let is_pooled = reported_process(&client).await? != Some(process);
+        if is_pooled {
+            limit.enable();
+        }
         // The server tracks each serializable transaction, even an empty one. When it runs out of
         // room for that, it fails the application's transactions with 40001.
         let isolation: &str = row.try_get(3).map_err(classify)?;

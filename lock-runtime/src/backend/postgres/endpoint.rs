@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use futures_util::future::OptionFuture;
 use tokio::task::spawn_blocking;
 use tokio_postgres::config::SslMode;
@@ -18,12 +19,12 @@ use super::error::{WrongPart, classify, depends_on_tls, wrong_part};
 use super::parameters::{Parameters, user_file};
 use super::password_file::PasswordFile;
 use super::ssl_mode::{Encryption, Handshake, SharedEncryption, TlsSettings};
+use super::statement_limit::{Limited, StatementLimit};
 use crate::backend::net::credentials::{Credentials, Login};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::crypto_provider;
-use crate::backend::net::writes::Writes;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{Away, BackendError, BackendErrorKind, BackendResult, BoxFuture, with_cause};
 use crate::error::LockError;
@@ -32,7 +33,7 @@ const DEFAULT_PORT: u16 = 5432;
 
 /// A logged-in connection: the `Client` sends queries, and the `Connection` must be polled to do
 /// their I/O. `T` is the TLS stream.
-type Session<T> = (Client, Connection<Box<dyn Stream>, T>);
+type Session<T> = (Client, Connection<Limited<Box<dyn Stream>>, T>);
 
 #[derive(Clone)]
 pub(super) struct Endpoint {
@@ -116,7 +117,7 @@ impl Endpoint {
     pub(super) async fn log_in(
         &self,
         login: Option<&Login>,
-        writes: &Arc<Writes>,
+        limit: &StatementLimit,
     ) -> BackendResult<Session<impl TlsStream + Send + Unpin + use<>>> {
         let mut config = self.config.clone();
         if let Some((user, password)) = login {
@@ -127,7 +128,7 @@ impl Endpoint {
             config.password(password);
         }
         let (first_mode, second_mode) = self.encryption.attempts();
-        let (first, began_tls) = match self.attempt(&mut config, first_mode, writes).await {
+        let (first, began_tls) = match self.attempt(&mut config, first_mode, limit).await {
             Ok(connected) => return Ok(connected),
             Err(failed) => failed,
         };
@@ -139,7 +140,7 @@ impl Endpoint {
             Some(mode) if is_new && depends_on_tls(&first) => mode,
             _ => return Err(first),
         };
-        let (mut with_tls, without_tls) = match self.attempt(&mut config, second_mode, writes).await {
+        let (mut with_tls, without_tls) = match self.attempt(&mut config, second_mode, limit).await {
             Ok(connected) => {
                 if began_tls && !self.has_warned_of_plaintext.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
@@ -176,13 +177,15 @@ impl Endpoint {
         &self,
         config: &mut Config,
         mode: SslMode,
-        writes: &Arc<Writes>,
+        limit: &StatementLimit,
     ) -> Result<Session<impl TlsStream + Send + Unpin + use<>>, (BackendError, bool)> {
-        let stream = writes.watch(self.open_stream().await.map_err(|failure| (failure, false))?);
+        let stream = self.open_stream().await.map_err(|failure| (failure, false))?;
+        let stream = limit.apply_to(limit.writes.watch(stream));
         let mut began_tls = false;
-        let handshake = Handshake(|stream| {
+        let handshake = Handshake(|plain: Limited<_>| {
             began_tls = true;
-            self.encryption.handshake(stream)
+            let secured = self.encryption.handshake(plain.stream);
+            secured.map_ok(|stream| limit.apply_to(stream))
         });
         // Without the box, the compiler cannot prove that this function's future is `Send`.
         let connecting: BoxFuture<'_, _> = Box::pin(config.ssl_mode(mode).connect_raw(stream, handshake));

@@ -33,6 +33,7 @@ mod privileges;
 pub(crate) mod schema;
 mod ssl_mode;
 mod statement_id;
+mod statement_limit;
 mod statements;
 mod subscriptions;
 

@@ -33,7 +33,7 @@ pub(super) struct Encoded {
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
     /// Notified when the request has been written to the socket. If set, the pool sends the
-    /// request without delay.
+    /// request without delay, unless there is a pooler.
     pub(super) written: Option<Arc<Notify>>,
     /// `None` if the fast-path SQL procedure `run_one_lock` cannot run this request.
     fast_path: Option<FastPath>,

@@ -1,5 +1,5 @@
-//! [`Session`]: the statements in flight on one connection. When latency is high, they are
-//! pipelined. [`super::state`] has a diagram of its states.
+//! [`Session`]: the statements in flight on one connection. When latency is high and there is no
+//! pooler, they are pipelined. [`super::state`] has a diagram of its states.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -176,7 +176,9 @@ impl Session {
         let Some(last) = self.running.back() else {
             return Some(now);
         };
-        if self.running.len() >= MAX_PIPELINED {
+        // Behind a pooler, the connection would hold the statement back. While its requests stay in
+        // the queue, later ones can join their batch.
+        if self.connection.is_pooled || self.running.len() >= MAX_PIPELINED {
             return None;
         }
         if queue.is_urgent() {
