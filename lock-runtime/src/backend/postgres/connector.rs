@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join4};
+use futures_util::FutureExt;
+use futures_util::future::{OptionFuture, join, join3};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -138,19 +139,16 @@ impl Connector {
     async fn prepare(&self, connection: &Connection) -> BackendResult<()> {
         let namespace = self.namespace.as_deref();
         let must_check = namespace.is_some() && !self.has_been_ready.load(Ordering::Relaxed);
+        let check = || OptionFuture::from(must_check.then(|| privileges::check(connection)));
         let begin = || {
-            join4(
-                OptionFuture::from(must_check.then(|| privileges::check(connection))),
-                schema::CURRENT.is_installed(connection),
-                connection.run(Batch::new(vec![Request::Register { namespace }.into()])),
-                connection.prepare(),
-            )
+            let register = connection.run(Batch::new(vec![Request::Register { namespace }.into()]));
+            join(register, connection.prepare()).map(|(registered, prepared)| registered.and(prepared))
         };
         if connection.had_schema {
-            let (checked, is_current, registered, prepared) = begin().await;
+            let (checked, is_current, begun) = join3(check(), schema::CURRENT.is_installed(connection), begin()).await;
             checked.transpose()?;
             if is_current? {
-                return registered.and(prepared);
+                return begun;
             }
         }
         if namespace.is_none() {
@@ -160,9 +158,13 @@ impl Connector {
             ));
         }
         schema::CURRENT.install(connection).await?;
-        let (checked, _, registered, prepared) = begin().await;
+        if connection.had_schema {
+            // An upgrade gives its objects the privileges of those that were checked above.
+            return begin().await;
+        }
+        let (checked, begun) = join(check(), begin()).await;
         checked.transpose()?;
-        registered.and(prepared)
+        begun
     }
 }
 

@@ -2,10 +2,10 @@
 //! call. Jobs and results need further privileges, which a service without them may lack. So a role
 //! is refused only for what a lock needs, but is told how to get everything.
 
-use futures_util::future::join5;
+use futures_util::future::join4;
 
 use super::connection::Connection;
-use super::error::GRANT_ADVICE;
+use super::error::{GRANT_ADVICE, classify};
 use crate::backend::{BackendError, BackendResult, Cause};
 
 /// What all features together need. The guide has the same list.
@@ -53,17 +53,12 @@ const HIDDEN_TABLES: &str = "SELECT relname::text FROM pg_class c JOIN pg_namesp
                 AND CASE grantee WHEN 0 THEN true ELSE pg_has_role(grantee, 'USAGE') END)";
 
 pub(super) async fn check(connection: &Connection) -> BackendResult<()> {
-    let (role, on_tables, on_routines, catalogs, tables) = join5(
-        connection.select::<String>("SELECT quote_ident(current_user)"),
-        findings(connection, MISSING_ON_TABLES),
-        findings(connection, MISSING_ON_ROUTINES),
-        findings(connection, HIDDEN_CATALOGS),
-        findings(connection, HIDDEN_TABLES),
-    )
-    .await;
+    let checks = [MISSING_ON_TABLES, MISSING_ON_ROUTINES, HIDDEN_CATALOGS, HIDDEN_TABLES];
+    let [on_tables, on_routines, catalogs, tables] = findings(connection, checks).await;
     let on_catalogs: Vec<_> = catalogs.iter().map(|catalog| format!("SELECT on {catalog}")).collect();
     if let Some(missing) = on_tables.iter().chain(&on_routines).chain(&on_catalogs).next() {
-        return Err(lacks_privilege(&role?, missing, &catalogs));
+        let role: String = connection.select("SELECT quote_ident(current_user)").await?;
+        return Err(lacks_privilege(&role, missing, &catalogs));
     }
     if tables.iter().any(|table| LOCK_TABLES.contains(&table.as_str())) {
         return Err(sees_no_rows(&tables));
@@ -71,16 +66,35 @@ pub(super) async fn check(connection: &Connection) -> BackendResult<()> {
     Ok(())
 }
 
-/// Returns the rows of one check. It finds nothing if it cannot run, because a role that may not
+/// Returns the rows of each check. One that cannot run finds nothing, because a role that may not
 /// read a part of the catalog can still have all that a lock needs.
-async fn findings(connection: &Connection, query: &str) -> Vec<String> {
-    match connection.select(&format!("SELECT ARRAY({query})")).await {
-        Ok(findings) => findings,
+async fn findings(connection: &Connection, checks: [&str; 4]) -> [Vec<String>; 4] {
+    // Behind a pooler, each statement costs a round trip.
+    if let Ok(findings) = run_together(connection, checks).await {
+        return findings;
+    }
+    let [first, second, third, fourth] = checks.map(|check| run_alone(connection, check));
+    join4(first, second, third, fourth).await.into()
+}
+
+async fn run_alone(connection: &Connection, check: &str) -> Vec<String> {
+    match run_together(connection, [check]).await {
+        Ok([findings]) => findings,
         Err(failure) => {
             tracing::debug!(reason = failure.reason, "skipped a check of PostgreSQL privileges");
             Vec::new()
         }
     }
+}
+
+async fn run_together<const N: usize>(connection: &Connection, checks: [&str; N]) -> BackendResult<[Vec<String>; N]> {
+    let columns = checks.map(|check| format!("ARRAY({check})")).join(", ");
+    let row = connection.query(&format!("SELECT {columns}"), &[]).await?;
+    let mut findings = [const { Vec::new() }; N];
+    for (index, found) in findings.iter_mut().enumerate() {
+        *found = row.try_get(index).map_err(classify)?;
+    }
+    Ok(findings)
 }
 
 fn lacks_privilege(role: &str, missing: &str, hidden_catalogs: &[String]) -> BackendError {
