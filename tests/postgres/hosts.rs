@@ -1,11 +1,12 @@
 //! URLs with several hosts, of which one must be the primary.
 
 use std::net::TcpListener;
+use std::pin::pin;
 use std::time::Instant;
 
-use lock_runtime::{LockError, LockManager};
+use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
-use lock_tests::{Proxy, TIMEOUT, eventually};
+use lock_tests::{Proxy, TIMEOUT, eventually, poll_until, spawn};
 
 use crate::support::*;
 
@@ -112,6 +113,67 @@ async fn reconnect_to_another_server_is_checked_for_second_primary() {
         call.is_err_and(|error| error.is_unavailable() && error.to_string().contains("are both primaries"))
     })
     .await;
+}
+
+#[distributed_lock(key = "report", on_conflict = "queue", manager = locks)]
+async fn report(#[state] locks: &LockManager) -> Result<(), LockError> {
+    Ok(())
+}
+
+const JOBS: &str = "SELECT count(*) FROM distributed_lock.job";
+
+#[tokio::test]
+async fn primary_that_hangs_is_replaced_and_comes_back_gets_no_job() {
+    let old = PostgresServer::start();
+    let new = old.standby();
+    let locks = connect(&with_host(&old.url(), new.port())).await;
+    // The session for jobs is idle while the primary hangs, so it notices nothing.
+    locks.queue().counts().await.unwrap();
+    old.pause();
+    new.sql("SELECT pg_promote()");
+    let _guard = hold(&locks, "a").await;
+    old.resume();
+    locks.queue().enqueue(report(&locks)).await.unwrap();
+    assert_eq!([old.sql(JOBS), new.sql(JOBS)], ["0", "1"]);
+}
+
+#[tokio::test]
+async fn late_login_to_former_primary_is_not_used() {
+    let (old, new) = (PostgresServer::start(), PostgresServer::start());
+    let proxy = Proxy::to_port(old.port());
+    let locks = connect(&old.url_at(proxy.port())).await;
+    old.pause();
+    let mut enqueue = pin!(locks.queue().enqueue(report(&locks)).into_future());
+    let connections = proxy.connections();
+    let has_begun = async || proxy.connections() > connections;
+    poll_until(&mut enqueue, eventually("the login begins", TIMEOUT, has_begun)).await;
+    proxy.lead_to_port(new.port());
+    let _guard = hold(&locks, "a").await;
+    old.resume();
+    // This one has waited for the whole failover, so it may have timed out.
+    drop(enqueue.await);
+    locks.queue().enqueue(report(&locks)).await.unwrap();
+    assert_eq!(old.sql(JOBS), "0");
+}
+
+#[tokio::test]
+async fn listener_leaves_former_primary() {
+    let (old, new) = (PostgresServer::start(), PostgresServer::start());
+    let (main, direct) = (Proxy::to_port(old.port()), Proxy::to_port(old.port()));
+    let builder = LockManager::builder().url(old.url_at(main.port()));
+    let builder = builder.notifications_url(old.url_at(direct.port()) + "?application_name=listener");
+    let locks = builder.connect().await.unwrap();
+    let worker = locks.worker().state(locks.clone());
+    spawn(worker.run_until(std::future::pending::<()>()));
+    let listeners = "SELECT count(*) FROM pg_stat_activity
+        WHERE application_name = 'listener' AND query = 'LISTEN distributed_lock'";
+    eventually("the manager listens", TIMEOUT, async || old.sql(listeners) == "1").await;
+    main.lead_to_port(new.port());
+    direct.lead_to_port(new.port());
+    main.cut();
+    let _guard = hold(&locks, "a").await;
+    let has_moved = async || [old.sql(listeners), new.sql(listeners)] == ["0", "1"];
+    eventually("the listener moves", TIMEOUT, has_moved).await;
 }
 
 #[tokio::test]

@@ -234,7 +234,10 @@ impl Connection {
     /// statements in the order in which their futures are first polled.
     pub(super) async fn run(&self, mut batch: Batch) -> BackendResult<Vec<Value>> {
         if self.closed.is_cancelled() {
-            return Err(BackendError::transient("the connection to PostgreSQL was closed"));
+            return Err(BackendError::transient(
+                Away::Unreachable,
+                "the connection to PostgreSQL was closed",
+            ));
         }
         // Registering before the query is queued is safe: the driver runs on this thread, so it
         // cannot run in between.

@@ -1,4 +1,4 @@
-//! [`Hosts`]: finds the one primary among the hosts of a URL.
+//! [`Hosts`]: finds the one primary among the hosts of a URL, and keeps all connections on it.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::connection::Connection;
 use super::endpoint::Endpoint;
@@ -25,11 +26,26 @@ const FAILOVER_ADVICE: &str = "; during a failover, this lasts until a standby i
 pub(super) struct Hosts {
     endpoints: Vec<Endpoint>,
     resolver: Resolver,
-    /// The [`Connection::server_start`] of the last connection.
-    last_server: Mutex<Option<SystemTime>>,
+    /// The server of the last login.
+    primary: Mutex<Primary>,
     /// For each endpoint, why it has given no connection. Empty once a primary has answered. It is
     /// shared, because a login to a host that hangs outlasts the callers that need the reasons.
     reasons: Mutex<Vec<String>>,
+}
+
+#[derive(Default)]
+struct Primary {
+    /// Its [`Connection::server_start`], or `None` before the first login.
+    start: Option<SystemTime>,
+    /// The [`Connection::closed`] of each connection to it.
+    connections: Vec<CancellationToken>,
+}
+
+impl Primary {
+    fn add(&mut self, connection: &Connection) {
+        self.connections.retain(|other| !other.is_cancelled());
+        self.connections.push(connection.closed.clone());
+    }
 }
 
 /// The index of an endpoint, and the result of the login there.
@@ -52,6 +68,7 @@ impl Hosts {
     /// Logs in to all hosts concurrently, and returns a connection to the primary. Each login gets
     /// at most `longest`.
     pub(super) async fn connect(&self, topics: &Arc<Subscriptions>, longest: Duration) -> BackendResult<Connection> {
+        let primary_before = self.primary.lock().start;
         // Fetch the credentials once, because all endpoints share the callback. The callback has
         // its own timeout.
         let login = OptionFuture::from(self.endpoints.first().map(Endpoint::login)).await;
@@ -68,8 +85,31 @@ impl Hosts {
         }
         let first = self.first_primary(&mut answers).await?;
         let connection = self.only_primary(first, &mut answers).await?;
-        *self.last_server.lock() = Some(connection.server_start);
+        self.adopt(&connection, primary_before)?;
         Ok(connection)
+    }
+
+    /// Makes the server of `connection` the primary, and closes all connections to the former one.
+    /// That may only hang, and then accept a job that no worker will see.
+    fn adopt(&self, connection: &Connection, primary_before: Option<SystemTime>) -> BackendResult<()> {
+        let mut primary = self.primary.lock();
+        if primary.start != Some(connection.server_start) {
+            // This login may have waited for the former primary to come back.
+            if primary.start != primary_before {
+                return Err(replaced_during_login(connection));
+            }
+            primary.start = Some(connection.server_start);
+            for former in primary.connections.drain(..) {
+                former.cancel();
+            }
+        }
+        primary.add(connection);
+        Ok(())
+    }
+
+    /// Closes a connection that was made with another URL when these hosts have another primary.
+    pub(super) fn close_with_primary(&self, connection: &Connection) {
+        self.primary.lock().add(connection);
     }
 
     /// Says what delays a login, for the error of a caller that has timed out.
@@ -120,7 +160,7 @@ impl Hosts {
         first: Connection,
         answers: &mut (impl Stream<Item = Answer> + Unpin),
     ) -> BackendResult<Connection> {
-        let is_known = |connection: &Connection| *self.last_server.lock() == Some(connection.server_start);
+        let is_known = |connection: &Connection| self.primary.lock().start == Some(connection.server_start);
         if is_known(&first) {
             return Ok(first);
         }
@@ -161,6 +201,17 @@ fn two_primaries(first: &Connection, second: &Connection) -> BackendError {
             "the PostgreSQL servers at {} and {} are both primaries, so each would grant the same lock; stop the one that \
          a failover has replaced, or remove it from the URL",
             first.endpoint, second.endpoint
+        ),
+    )
+}
+
+fn replaced_during_login(connection: &Connection) -> BackendError {
+    BackendError::transient(
+        Away::Refusing,
+        format!(
+            "another PostgreSQL server has become the primary during the login to {}; if this outlasts a failover, stop \
+         the server that it has replaced",
+            connection.endpoint
         ),
     )
 }

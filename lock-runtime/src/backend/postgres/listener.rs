@@ -148,6 +148,7 @@ impl Listener {
     /// because a session gets its own ones even behind a pooler, or in the wrong database.
     async fn probe_direct(&self, hosts: &Hosts, sender: Arc<Connection>) -> BackendResult<Option<Connection>> {
         let connection = hosts.connect(&self.connector.topics, OPEN_TIMEOUT * 2).await?;
+        self.connector.hosts.close_with_primary(&connection);
         listen(&connection, PROBE_CHANNEL).await?;
         in_time(sender.send_probe_to(&connection))
             .await
