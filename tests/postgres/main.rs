@@ -25,6 +25,8 @@ mod prepared_jobs;
 mod privileges;
 mod schema;
 mod sessions;
+mod statement_proxy;
+mod stray_replies;
 mod support;
 mod tie;
 mod tied_results;
