@@ -117,3 +117,15 @@ async fn missing_permission_names_after_connect_and_its_replacement() {
     server.sql("ALTER ROLE app SET role = shop");
     lock(builder.connect().await).await.unwrap();
 }
+
+#[tokio::test]
+async fn lost_grant_is_no_outage() {
+    #[lock_runtime::distributed_lock(key = "prices", on_unavailable = "run", manager = locks)]
+    async fn refresh(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let server = PostgresServer::start();
+    let locks = connect(server.url().parse().unwrap()).await.unwrap();
+    server.sql("REVOKE INSERT ON distributed_lock.holder FROM shop");
+    assert!(refresh(&locks).await.unwrap_err().is_unavailable());
+}
