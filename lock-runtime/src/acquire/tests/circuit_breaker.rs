@@ -32,10 +32,11 @@ async fn calls_at(backend: MockBackend, times: impl IntoIterator<Item = u64>) ->
 
 #[tokio::test(start_paused = true)]
 async fn breaker_probes_after_3_s_and_rejects_after_5_s() {
-    let times = [0, 1_000, 2_000, 2_999, 3_000, 3_199, 3_200, 4_000, 4_999, 5_000];
+    // The first probes fail after a second of silence.
+    let times = [0, 1_000, 2_000, 2_999, 3_000, 3_999, 4_100, 4_299, 4_300, 4_999, 5_000];
     let (rejected, probes) = calls_at(always(unconfirmed), times).await;
     assert_eq!(rejected, [5_000]);
-    assert_eq!(probes, [&[3_000; 12][..], &[3_200, 4_000, 4_999]].concat());
+    assert_eq!(probes, [&[3_000; 12][..], &[4_100, 4_300, 4_999]].concat());
 }
 
 #[tokio::test(start_paused = true)]
@@ -57,6 +58,12 @@ async fn probe_closes_breaker_unless_outage_persists() {
         let (rejected, _) = calls_at(backend, times).await;
         assert_eq!(rejected, if closes { &[5_000][..] } else { &[5_000, 6_000] });
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn breaker_stays_closed_until_its_probes_have_failed() {
+    let (rejected, _) = calls_at(always(unconfirmed), [0, 9_000, 9_999, 10_001]).await;
+    assert_eq!(rejected, [10_001]);
 }
 
 #[tokio::test(start_paused = true)]

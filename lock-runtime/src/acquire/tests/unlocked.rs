@@ -82,6 +82,16 @@ async fn one_failure_is_no_evidence_whatever_the_limits_are() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn late_grant_and_one_failure_are_no_evidence() {
+    let replies = [(ms(200), Ok(granted())), (ms(3_900), unsent()), (ms(40), Ok(granted()))];
+    let (_, manager) = MockBackend::default().acquires(replies).manager();
+    assert_eq!(
+        optional(&manager, CallOptions::fail().ttl(ms(100))).await.0,
+        Outcome::Locked
+    );
+}
+
 /// The request that follows the first silence may still be on the dead connection.
 #[tokio::test(start_paused = true)]
 async fn second_attempt_outlasts_replacement_of_connection() {

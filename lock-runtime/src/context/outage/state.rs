@@ -1,22 +1,25 @@
 //! [`State`]: what is known of one server's outage, and how each [`Event`] changes that.
 //!
 //! ```text
-//!       a failure                a second one, of a request that began after the first
-//! Up ─────────────► Suspected ───────────────────────────────────────────────────────► Away
+//!       a failure                a second failure              all probes have failed
+//! Up ─────────────► Suspected ─────────────────────► Away ─────────────────────────────► Down
+//!                                                      ▲                                   │
+//!                                                      └───────────────────────────────────┘
+//!                                          a call after 1.5 s without one, or a reply of a
+//!                                          server that refuses requests
 //!
-//! Suspected, Away ── a call, 3 s into the outage ────────────► Probing
-//! Probing ────────── all probes have failed ─────────────────► Down
-//! Down ───────────── a call after 1.5 s without one ─────────► Away
-//!
-//! any state ──────── a grant, or 30 s without a failure ─────► Up
-//! any state ──────── another reply ──────────────────────────► Up, unless the server is refusing
-//! Probing, Down ──── a reply of a refusing server ───────────► Away
+//! any state ── a grant, or 30 s without a failure ──────────────────► Up
+//! any state ── another reply, unless the server refuses requests ───► Up
 //! ```
 //!
-//! One failure is no evidence, because a single connection can break at any time. And a server
-//! that is read-only or out of memory still reports conflicts, so only a grant ends such an outage.
+//! One failure is no evidence, because a single connection can break at any time. The second must
+//! be that of a request which began after the first had failed. A refusal does not confirm silence,
+//! because it is a reply. A server that is read-only or out of memory still reports conflicts, so
+//! only a grant ends such an outage.
 //!
-//! The circuit breaker is open in `Down`, once the outage has lasted for 5 s.
+//! A call starts the probes 3 s after the outage began, or after the last way out of `Down`. The
+//! circuit breaker is open in `Down`, once the outage has lasted for 5 s. Only the backend as a
+//! whole has probes, so a cluster's node gets no further than `Away`.
 
 use std::time::Duration;
 
@@ -41,9 +44,7 @@ pub(super) enum State {
     Suspected(Outage),
     /// A second request has failed, which began after the first had failed.
     Away(Outage),
-    /// Probes with random keys check whether more than one node of a cluster is away.
-    Probing(Outage),
-    /// All of them have failed.
+    /// Probes with random keys have failed too, so more than one node of a cluster is away.
     Down(Outage),
 }
 
@@ -97,8 +98,11 @@ impl State {
             Event::Failed { sent, away } => state.after_failure(sent, away, now),
             Event::Call { since } => return state.after_call(since, now),
             Event::ProbesFailed => match state {
-                Self::Probing(outage) => Self::Down(outage),
-                Self::Up | Self::Suspected(_) | Self::Away(_) | Self::Down(_) => state,
+                Self::Away(outage) => Self::Down(Outage {
+                    next_probe: now,
+                    ..outage
+                }),
+                Self::Up | Self::Suspected(_) | Self::Down(_) => state,
             },
         };
         (next, Probes::None)
@@ -136,7 +140,6 @@ impl State {
             Self::Suspected(first) if away == Away::Refusing && first.away != away => Self::Suspected(failed(first)),
             Self::Suspected(first) if sent < first.failed_at => self,
             Self::Suspected(outage) | Self::Away(outage) => Self::Away(failed(outage)),
-            Self::Probing(outage) => Self::Probing(failed(outage)),
             Self::Down(outage) => Self::Down(failed(outage)),
         }
     }
@@ -146,24 +149,23 @@ impl State {
             return (Self::Up, Probes::None);
         };
         let follows_gap = since.since(outage.last_call) >= GAP;
-        let is_probe_due = now >= outage.next_probe;
         outage.last_call = now;
-        if is_probe_due {
-            outage.next_probe = now.plus(PROBE_INTERVAL);
-        }
-        let next = if is_probe_due { Probes::Next } else { Probes::None };
-        match self {
-            Self::Up => (Self::Up, Probes::None),
-            Self::Suspected(_) | Self::Away(_) if is_probe_due => (Self::Probing(outage), Probes::First),
-            Self::Suspected(_) => (Self::Suspected(outage), Probes::None),
-            Self::Away(_) => (Self::Away(outage), Probes::None),
-            Self::Probing(_) => (Self::Probing(outage), next),
-            Self::Down(_) if follows_gap => {
-                outage.next_probe = now.plus(PROBES_AFTER);
-                (Self::Away(outage), next)
-            }
-            Self::Down(_) => (Self::Down(outage), next),
-        }
+        let probes = match self {
+            _ if now < outage.next_probe => Probes::None,
+            Self::Down(_) => Probes::Next,
+            _ => Probes::First,
+        };
+        outage.next_probe = match probes {
+            Probes::None => outage.next_probe,
+            Probes::Next if !follows_gap => now.plus(PROBE_INTERVAL),
+            Probes::Next | Probes::First => now.plus(PROBES_AFTER),
+        };
+        let next = match self {
+            Self::Suspected(_) => Self::Suspected(outage),
+            Self::Down(_) if !follows_gap => Self::Down(outage),
+            _ => Self::Away(outage),
+        };
+        (next, probes)
     }
 
     /// Returns the state without evidence that is too old.
@@ -177,7 +179,7 @@ impl State {
     pub(super) fn outage(self) -> Option<Outage> {
         match self {
             Self::Up => None,
-            Self::Suspected(outage) | Self::Away(outage) | Self::Probing(outage) | Self::Down(outage) => Some(outage),
+            Self::Suspected(outage) | Self::Away(outage) | Self::Down(outage) => Some(outage),
         }
     }
 
@@ -185,7 +187,7 @@ impl State {
     pub(super) fn confirmed(self) -> Option<Outage> {
         match self {
             Self::Up | Self::Suspected(_) => None,
-            Self::Away(outage) | Self::Probing(outage) | Self::Down(outage) => Some(outage),
+            Self::Away(outage) | Self::Down(outage) => Some(outage),
         }
     }
 
@@ -211,7 +213,11 @@ mod tests {
     }
 
     fn call(now: u64) -> Timed {
-        (now, Event::Call { since: at(now) })
+        slow_call(now, now)
+    }
+
+    fn slow_call(since: u64, now: u64) -> Timed {
+        (now, Event::Call { since: at(since) })
     }
 
     fn name(state: State) -> &'static str {
@@ -219,7 +225,6 @@ mod tests {
             State::Up => "Up",
             State::Suspected(_) => "Suspected",
             State::Away(_) => "Away",
-            State::Probing(_) => "Probing",
             State::Down(_) => "Down",
         }
     }
@@ -229,17 +234,15 @@ mod tests {
         events.iter().fold((State::Up, Probes::None), step)
     }
 
-    /// Returns the events that lead to each state by 4 s. The first failure ends at 4 s in
-    /// `Suspected`, and the last call is at 4 s in `Probing` and `Down`.
-    fn histories(away: Away) -> [Vec<Timed>; 5] {
+    /// Returns the events that lead to each state by 4 s.
+    fn histories(away: Away) -> [Vec<Timed>; 4] {
         let confirmed = vec![fails(away, 0, 1_000), fails(away, 1_000, 4_000)];
-        let probing = [&confirmed[..], &[call(4_000)]].concat();
-        let down = [&probing[..], &[(4_000, Event::ProbesFailed)]].concat();
-        [vec![], vec![fails(away, 0, 4_000)], confirmed, probing, down]
+        let down = [&confirmed[..], &[call(4_000), (4_000, Event::ProbesFailed)]].concat();
+        [vec![], vec![fails(away, 0, 4_000)], confirmed, down]
     }
 
     #[track_caller]
-    fn assert_steps(away: Away, table: &[(Timed, [&str; 5])]) {
+    fn assert_steps(away: Away, table: &[(Timed, [&str; 4])]) {
         for (event, row) in table {
             let next = histories(away).map(|history| name(after(&[&history[..], &[*event]].concat()).0));
             assert_eq!(next, *row, "{event:?} after {away:?}");
@@ -251,20 +254,19 @@ mod tests {
     fn steps_while_server_does_not_reply() {
         for away in [Away::Silent, Away::Unreachable] {
             assert_steps(away, &[
-                //                                     Up           Suspected    Away         Probing      Down
-                ((4_100, Event::Granted),              ["Up",        "Up",        "Up",        "Up",        "Up"]),
-                ((4_100, Event::Replied),              ["Up",        "Up",        "Up",        "Up",        "Up"]),
-                (fails(away, 3_999, 4_100),            ["Suspected", "Suspected", "Away",      "Probing",   "Down"]),
-                (fails(away, 4_000, 4_100),            ["Suspected", "Away",      "Away",      "Probing",   "Down"]),
-                (fails(Away::Refusing, 4_000, 4_100),  ["Suspected", "Suspected", "Away",      "Probing",   "Down"]),
-                (fails(away, 34_000, 34_000),          ["Suspected", "Away",      "Away",      "Probing",   "Down"]),
-                (fails(away, 34_001, 34_001),          ["Suspected", "Suspected", "Suspected", "Suspected", "Suspected"]),
-                ((4_100, Event::ProbesFailed),         ["Up",        "Suspected", "Away",      "Down",      "Down"]),
-                (call(5_499),                          ["Up",        "Probing",   "Probing",   "Probing",   "Down"]),
-                (call(5_500),                          ["Up",        "Probing",   "Probing",   "Probing",   "Away"]),
+                //                                      Up           Suspected    Away         Down
+                ((4_100, Event::Granted),              ["Up",        "Up",        "Up",        "Up"]),
+                ((4_100, Event::Replied),              ["Up",        "Up",        "Up",        "Up"]),
+                (fails(away, 3_999, 4_100),            ["Suspected", "Suspected", "Away",      "Down"]),
+                (fails(away, 4_000, 4_100),            ["Suspected", "Away",      "Away",      "Down"]),
+                (fails(Away::Refusing, 4_000, 4_100),  ["Suspected", "Suspected", "Away",      "Down"]),
+                (fails(away, 34_000, 34_000),          ["Suspected", "Away",      "Away",      "Down"]),
+                (fails(away, 34_001, 34_001),          ["Suspected", "Suspected", "Suspected", "Suspected"]),
+                ((4_100, Event::ProbesFailed),         ["Up",        "Suspected", "Down",      "Down"]),
+                (call(5_499),                          ["Up",        "Suspected", "Away",      "Down"]),
+                (call(5_500),                          ["Up",        "Suspected", "Away",      "Away"]),
                 // A call whose request has taken long leaves no gap.
-                ((9_000, Event::Call { since: at(4_500) }),
-                                                       ["Up",        "Probing",   "Probing",   "Probing",   "Down"]),
+                (slow_call(4_500, 9_000),              ["Up",        "Suspected", "Away",      "Down"]),
             ]);
         }
     }
@@ -273,32 +275,36 @@ mod tests {
     #[rustfmt::skip]
     fn steps_while_server_refuses() {
         assert_steps(Away::Refusing, &[
-            //                                       Up           Suspected    Away    Probing    Down
-            ((4_100, Event::Granted),                ["Up",        "Up",        "Up",   "Up",      "Up"]),
-            ((4_100, Event::Replied),                ["Up",        "Suspected", "Away", "Away",    "Away"]),
-            (fails(Away::Refusing, 3_999, 4_100),    ["Suspected", "Suspected", "Away", "Probing", "Down"]),
-            (fails(Away::Refusing, 4_000, 4_100),    ["Suspected", "Away",      "Away", "Probing", "Down"]),
-            (fails(Away::Unreachable, 4_000, 4_100), ["Suspected", "Away",      "Away", "Probing", "Down"]),
+            //                                        Up           Suspected    Away    Down
+            ((4_100, Event::Granted),                ["Up",        "Up",        "Up",   "Up"]),
+            ((4_100, Event::Replied),                ["Up",        "Suspected", "Away", "Away"]),
+            (fails(Away::Refusing, 3_999, 4_100),    ["Suspected", "Suspected", "Away", "Down"]),
+            (fails(Away::Refusing, 4_000, 4_100),    ["Suspected", "Away",      "Away", "Down"]),
+            (fails(Away::Unreachable, 4_000, 4_100), ["Suspected", "Away",      "Away", "Down"]),
         ]);
     }
 
     #[test]
     #[rustfmt::skip]
     fn only_calls_start_probes() {
-        let failed = fails(Away::Refusing, 0, 0);
-        let down = (3_100, Event::ProbesFailed);
-        let table: [(&[Timed], Probes); 8] = [
-            (&[failed, call(2_999)],                                       Probes::None),
-            (&[failed, fails(Away::Refusing, 0, 3_000)],                   Probes::None),
-            (&[failed, call(3_000)],                                       Probes::First),
-            (&[failed, call(3_000), call(3_199)],                          Probes::None),
-            (&[failed, call(3_000), call(3_200)],                          Probes::Next),
-            (&[failed, call(3_000), down, call(9_000)],                    Probes::Next),
-            (&[failed, call(3_000), (3_100, Event::Replied), call(6_099)], Probes::None),
-            (&[failed, call(3_000), (3_100, Event::Replied), call(6_100)], Probes::First),
+        let [_, _, away, down] = histories(Away::Refusing);
+        let failed = vec![fails(Away::Refusing, 0, 0)];
+        let reply = (4_100, Event::Replied);
+        let table: [(&[Timed], &[Timed], Probes); 11] = [
+            (&failed, &[call(2_999)],                            Probes::None),
+            (&failed, &[fails(Away::Refusing, 0, 3_000)],        Probes::None),
+            (&failed, &[call(3_000)],                            Probes::First),
+            (&away,   &[call(4_000), call(4_500)],               Probes::None),
+            (&down,   &[call(4_100)],                            Probes::Next),
+            (&down,   &[call(4_100), call(4_299)],               Probes::None),
+            (&down,   &[call(4_100), call(4_300)],               Probes::Next),
+            (&down,   &[call(9_000)],                            Probes::Next),
+            (&down,   &[call(9_000), call(9_500)],               Probes::None),
+            (&down,   &[reply, call(7_099)],                     Probes::None),
+            (&down,   &[reply, call(7_100)],                     Probes::First),
         ];
-        for (events, expected) in table {
-            assert_eq!(after(events).1, expected, "{events:?}");
+        for (history, events, expected) in table {
+            assert_eq!(after(&[history, events].concat()).1, expected, "{events:?}");
         }
     }
 }
