@@ -40,7 +40,11 @@ impl BackendError {
     }
 
     pub(super) fn overloaded(away: Away) -> Self {
-        let reason = "the request was not sent, because the connection is overloaded; limit the number of concurrent calls, or give the server more capacity";
+        let advice = match away {
+            Away::No => "limit the number of concurrent calls, or give the server more capacity",
+            _ => "the server does not reply, so check it and the network",
+        };
+        let reason = format!("the request was not sent, because the connection is overloaded; {advice}");
         Self::new(BackendErrorKind::Overloaded, away, Applied::NotSent, reason)
     }
 

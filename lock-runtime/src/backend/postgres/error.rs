@@ -91,8 +91,8 @@ impl Refusal<'_> {
 
     fn away(self) -> Away {
         match self.code {
-            // Read-only, busy with a lock, and starting or stopping.
-            "25006" | "55P03" | "57P03" => Away::Refusing,
+            // Read-only, and starting or stopping. A lock timeout may be about a single key.
+            "25006" | "57P03" => Away::Refusing,
             // An operator has set `ALLOW_CONNECTIONS false`.
             "55000" if self.is_fatal => Away::Refusing,
             // Out of memory, disk or connections.
@@ -387,7 +387,7 @@ mod tests {
             (error("53100", "could not extend file"),                            Transient, Refusing,    None),
             (error("53200", "out of shared memory"),                             Transient, Refusing,    None),
             (fatal("53300", "too many connections for database \"shop\""),       Transient, Refusing,    None),
-            (error("55P03", "canceling statement due to lock timeout"),          Transient, Refusing,    None),
+            (error("55P03", "canceling statement due to lock timeout"),          Transient, No,          None),
             (fatal("55000", "database \"shop\" is not currently accepting"),     Transient, Refusing,    None),
             (fatal("57P03", "the database system is starting up"),               Transient, Refusing,    None),
             (fatal("57P01", "terminating connection due to administrator"),      Transient, Unreachable, None),
