@@ -10,6 +10,7 @@ use super::wait_queues::WaitQueues;
 use super::waiter::Waiter;
 use crate::background::clock::Clock;
 use crate::background::runtime::BackgroundRuntime;
+use crate::background::stalls::Stalls;
 use crate::context::ManagerContext;
 use crate::lease::active_leases::ActiveLeases;
 use crate::lease::release;
@@ -19,6 +20,7 @@ use crate::lease::release;
 pub(crate) struct Acquirer {
     pub(crate) active_leases: Arc<ActiveLeases>,
     pub(super) queues: Arc<WaitQueues>,
+    pub(super) stalls: Arc<Stalls>,
     pub(super) deadlocks: Arc<DeadlockDetector>,
     #[cfg(feature = "once")]
     pub(super) large_results: LargeResults,
@@ -33,6 +35,7 @@ impl Acquirer {
         Arc::new(Self {
             active_leases,
             queues,
+            stalls: Arc::default(),
             deadlocks: Arc::default(),
             #[cfg(feature = "once")]
             large_results: LargeResults::default(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::acquirer::Acquirer;
-use super::request::is_interrupted;
+use super::grant::Timing;
 use super::time_limits::second_attempt_timeout;
 use crate::backend::{AcquireRequest, REPLY_TIMEOUT};
 use crate::background::clock::BootInstant;
@@ -61,18 +61,20 @@ impl Acquirer {
     async fn probe(&self, timeout: Duration) -> bool {
         let context = self.context();
         let request = AcquireRequest::new(PROBE_TTL);
-        let (claim, sent, timed) = loop {
+        let (claim, reply, timing) = loop {
             let claim = context.probe_claim();
             let sent = self.clock().now();
-            let acquire = context.backend.acquire(&claim, &request, timeout);
-            let timed = self.background().measure_stalls(sent, acquire).await;
-            if !is_interrupted(&timed, sent) {
-                break (claim, sent, timed);
+            self.stalls.watch(self.background(), sent, timeout);
+            let reply = context.backend.acquire(&claim, &request, timeout).await;
+            let replied = self.clock().now();
+            let timing = Timing { sent, replied };
+            if !self.is_interrupted(&reply, timing) {
+                break (claim, reply, timing);
             }
         };
         let keys = claim.keys.all();
-        context.outages.record(keys, &timed.output, sent, timed.ended);
-        match timed.output {
+        context.outages.record(keys, &reply, timing.sent, timing.replied);
+        match reply {
             Ok(_) => {
                 release::give_up(&self.active_leases, claim, PROBE_TTL);
                 false

@@ -10,11 +10,11 @@ use tokio::task::unconstrained;
 use tracing::instrument::WithSubscriber;
 
 use super::acquirer::Acquirer;
+use super::grant::Timing;
 use super::multi_key;
 use super::queue::CallId;
 use crate::backend::{AcquireRequest, Acquired, Away, BackendError, BackendResult, Claim};
 use crate::background::clock::BootInstant;
-use crate::background::stalls::Timed;
 use crate::background::task::Task;
 use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
@@ -38,13 +38,6 @@ pub(super) enum Failure {
 
 pub(super) type Reply = Result<Acquired, Failure>;
 type Output = Option<(Reply, BootInstant)>;
-
-/// Returns true if a request has timed out, but this process did not run for a good part of its
-/// time.
-pub(super) fn is_interrupted(timed: &Timed<BackendResult<Acquired>>, sent: BootInstant) -> bool {
-    let has_timed_out = timed.output.as_ref().is_err_and(|error| error.away == Away::Silent);
-    has_timed_out && timed.stalled > timed.ended.since(sent) / 3
-}
 
 /// A request that its call waits for. If this is dropped first, later calls learn of the request.
 struct Running<'a> {
@@ -70,6 +63,9 @@ impl Acquirer {
         request: Request,
         cancelled: oneshot::Receiver<()>,
     ) -> Output {
+        if !self.context().capabilities.is_in_process {
+            self.stalls.watch(self.background(), request.sent, request.timeout);
+        }
         let acquirer = Arc::clone(self);
         let begin = if request.claim.is_contended {
             Begin::InOrder
@@ -81,17 +77,21 @@ impl Acquirer {
                 acquirer.record_sent(request.call);
             }
             // If a shutdown drops the acquire, the backend releases whatever it locked.
-            let timed = tokio::select! {
+            let reply = tokio::select! {
                 biased;
                 _ = cancelled => return None,
-                timed = acquirer.background().measure_stalls(request.sent, acquirer.ask_backend(&request)) => timed,
+                reply = acquirer.ask_backend(&request) => reply,
             };
-            if is_interrupted(&timed, request.sent) {
-                return Some((Err(Failure::Interrupted), timed.ended));
+            let timing = Timing {
+                sent: request.sent,
+                replied: acquirer.clock().now(),
+            };
+            if acquirer.is_interrupted(&reply, timing) {
+                return Some((Err(Failure::Interrupted), timing.replied));
             }
-            acquirer.record_outcome(&request, &timed.output, timed.ended);
-            acquirer.record_stored(request, &timed.output);
-            Some((timed.output.map_err(Failure::Error), timed.ended))
+            acquirer.record_outcome(&request, &reply, timing.replied);
+            acquirer.record_stored(request, &reply);
+            Some((reply.map_err(Failure::Error), timing.replied))
         };
         let output = match self.active_leases.start(begin, task.with_current_subscriber()) {
             Task::Done(reply) => return reply,
@@ -126,6 +126,13 @@ impl Acquirer {
                 waiter.claim.record_sent();
             }
         });
+    }
+
+    /// Returns true if a request has timed out, but this process did not run for a good part of its
+    /// time.
+    pub(super) fn is_interrupted(&self, reply: &BackendResult<Acquired>, timing: Timing) -> bool {
+        let has_timed_out = reply.as_ref().is_err_and(|error| error.away == Away::Silent);
+        has_timed_out && self.stalls.total(timing.sent, timing.replied) > timing.latency() / 3
     }
 
     /// Reports the outcome here, and not in the call, whose caller may poll it much later.

@@ -1,50 +1,87 @@
-//! Measures for how long the background thread does not run, as in a stopped process or on a
-//! suspended machine. A timeout that is spent that way says nothing about the server.
+//! [`Stalls`]: the periods in which the background thread did not run, as in a stopped process or
+//! on a suspended machine. A timeout that is spent that way says nothing about the server.
 
-use std::pin::pin;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::background::clock::BootInstant;
+use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::BackgroundRuntime;
+use crate::sync::Mutex;
 
-/// How often a pending future looks at the clock. Up to this much of each stall goes unnoticed.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the heartbeat runs. Up to this much of each stall goes unnoticed.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Any timer can be this late.
 const JITTER: Duration = Duration::from_millis(50);
+/// More stalls than fit into the timeout of a request.
+const KEPT_STALLS: usize = 64;
 
-pub(crate) struct Timed<T> {
-    pub(crate) output: T,
-    pub(crate) ended: BootInstant,
-    /// For how long the thread has not run, at least.
-    pub(crate) stalled: Duration,
+/// A heartbeat finds the stalls. It runs only while a request may be in flight, so that the thread
+/// of an idle manager sleeps.
+#[derive(Default)]
+pub(crate) struct Stalls {
+    /// Until when the heartbeat runs, in nanoseconds. It is written under the mutex.
+    watched_until: AtomicU64,
+    history: Mutex<History>,
 }
 
-impl BackgroundRuntime {
-    /// Awaits `future`, which has begun at `began`. Poll this on the background thread, because a
-    /// caller that is not polled would look like a stall.
-    pub(crate) async fn measure_stalls<F: Future>(&self, began: BootInstant, future: F) -> Timed<F::Output> {
-        let mut future = pin!(future);
-        let mut now = began;
-        let mut stalled = Duration::ZERO;
-        loop {
-            let due = now.plus(CHECK_INTERVAL);
-            let output = match self.timeout_at(due, &mut future).await {
-                Ok(output) => Some(output),
-                // Every timeout now expires at once.
-                Err(_) if self.is_stopped() => Some((&mut future).await),
-                Err(_) => None,
-            };
-            now = self.clock.now();
-            if now > due.plus(JITTER) {
-                stalled += now.since(due);
-            }
-            if let Some(output) = output {
-                return Timed {
-                    output,
-                    ended: now,
-                    stalled,
-                };
-            }
+#[derive(Default)]
+struct History {
+    /// `None` if the heartbeat is not running.
+    next_beat: Option<BootInstant>,
+    /// Oldest first.
+    stalls: VecDeque<Range<BootInstant>>,
+}
+
+impl Stalls {
+    /// Looks for stalls from `now` on, for `time`. Keep this cheap: every request calls it.
+    pub(crate) fn watch(self: &Arc<Self>, runtime: &BackgroundRuntime, now: BootInstant, time: Duration) {
+        let until = now.plus(time);
+        if until.as_nanos() <= self.watched_until.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut history = self.history.lock();
+        // With a little more, the next requests need not come here.
+        let until = until.plus(HEARTBEAT_INTERVAL);
+        self.watched_until.fetch_max(until.as_nanos(), Ordering::Relaxed);
+        if history.next_beat.is_none() {
+            let first = now.plus(HEARTBEAT_INTERVAL);
+            history.next_beat = Some(first);
+            drop(history);
+            runtime.spawn(Arc::clone(self).beat(runtime.clock, first));
         }
     }
+
+    /// Returns for how long the thread has not run between `since` and `now`, at least.
+    pub(crate) fn total(&self, since: BootInstant, now: BootInstant) -> Duration {
+        let history = self.history.lock();
+        // After a stall, the request may be polled before the heartbeat.
+        let current = history.next_beat.and_then(|due| lateness(due, now));
+        let stalls = history.stalls.iter().chain(&current);
+        stalls.map(|stall| stall.end.since(stall.start.max(since))).sum()
+    }
+
+    async fn beat(self: Arc<Self>, clock: Clock, mut due: BootInstant) {
+        loop {
+            clock.sleep_until(due).await;
+            let now = clock.now();
+            let mut history = self.history.lock();
+            history.stalls.extend(lateness(due, now));
+            if history.stalls.len() > KEPT_STALLS {
+                history.stalls.pop_front();
+            }
+            if now.as_nanos() >= self.watched_until.load(Ordering::Relaxed) {
+                history.next_beat = None;
+                return;
+            }
+            due = now.plus(HEARTBEAT_INTERVAL);
+            history.next_beat = Some(due);
+        }
+    }
+}
+
+fn lateness(due: BootInstant, now: BootInstant) -> Option<Range<BootInstant>> {
+    if now > due.plus(JITTER) { Some(due..now) } else { None }
 }
