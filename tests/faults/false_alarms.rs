@@ -177,3 +177,18 @@ async fn dead_cluster_node_unlocks_no_key_of_another_node() {
     assert!(!on_dead.unwrap());
     assert!(on_both.is_err());
 }
+
+/// Behind a pooler, one batch of requests takes a whole round trip.
+#[tokio::test]
+async fn own_backlog_is_no_outage() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::to(&server);
+    let proxy = Proxy::to_port(pooler.port());
+    let builder = at(server.url_at(proxy.port())).outage_timeout(ms(1));
+    let locks = builder.connect().await.unwrap();
+    proxy.set_rtt(ms(250));
+    let call = async |number: u32| optional(&locks, &[&number.to_string()]).await;
+    let calls = at_rate(400, 1_600, call).await;
+    assert!(calls.iter().any(|call| call.output.is_err()), "there was no backlog");
+    assert!(!calls.iter().any(|call| matches!(call.output, Ok(false))));
+}

@@ -84,7 +84,7 @@ impl BackendError {
     }
 
     pub(crate) fn is_away(&self) -> bool {
-        self.away != Away::No
+        !matches!(self.away, Away::No | Away::Slow)
     }
 
     /// Marks the outcome as unknown. Use it when a later request of a multi-request operation
@@ -146,7 +146,9 @@ impl BackendErrorKind {
 pub(crate) enum Away {
     /// A mistake in the setup, a problem of one key, or one of this process.
     No,
-    /// A request or a login has timed out.
+    /// A request has timed out, but the server has answered others meanwhile.
+    Slow,
+    /// A request or a login has timed out, and nothing else was answered.
     Silent,
     /// The connection has broken, or none could be made.
     Unreachable,
@@ -159,7 +161,7 @@ impl Away {
     /// not away is enough to rule out an outage.
     pub(crate) fn of_all<'a>(failures: impl IntoIterator<Item = &'a BackendError>) -> Self {
         let each: Vec<_> = failures.into_iter().map(|failure| failure.away).collect();
-        let by_precedence = [Self::No, Self::Silent, Self::Unreachable, Self::Refusing];
+        let by_precedence = [Self::No, Self::Slow, Self::Silent, Self::Unreachable, Self::Refusing];
         let found = by_precedence.into_iter().find(|away| each.contains(away));
         found.unwrap_or(Self::No)
     }

@@ -293,8 +293,8 @@ fn deadline(runtime: &RuntimeRef, timeout: Duration) -> BackendResult<Deadline> 
 /// Waits until a connection has room for another acquire. Gives up after half of the remaining
 /// time, because a request that is sent later would probably time out, and then need a release.
 ///
-/// `replies` counts the server's replies. If it sends none meanwhile, its silence has filled the
-/// connection, and not our load.
+/// `replies` changes with each of the server's replies. If it sends none meanwhile, its silence has
+/// filled the connection, and not our load.
 #[cfg(any(feature = "redis", feature = "postgres"))]
 async fn admit<'a>(
     in_flight: &'a tokio::sync::Semaphore,

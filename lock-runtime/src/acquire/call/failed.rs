@@ -37,7 +37,7 @@ impl AcquireCall<'_> {
         self.renew_claim()?;
         self.log_failure(&error, timing);
         let now = self.now();
-        let next = if self.options.on_unavailable == OnUnavailable::Run && error.is_away() {
+        let next = if self.options.on_unavailable == OnUnavailable::Run && error.away != Away::No {
             let evidence = self.evidence(&error, timing);
             self.limits.after_outage(evidence, timing, now, self.latency())
         } else {
@@ -48,7 +48,7 @@ impl AcquireCall<'_> {
 
     fn evidence(&self, error: &BackendError, timing: Timing) -> Evidence {
         let outages = &self.acquirer.context().outages;
-        if !outages.is_away(self.keys.all(), timing.replied) {
+        if !error.is_away() || !outages.is_away(self.keys.all(), timing.replied) {
             Evidence::Missing
         } else if error.away == Away::Silent || !self.limits.is_failing() {
             Evidence::Confirmed

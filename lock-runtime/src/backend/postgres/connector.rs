@@ -40,8 +40,8 @@ pub(super) struct Connector {
     /// True once a session has been ready for requests.
     pub(super) has_been_ready: AtomicBool,
     pub(super) lost_schema_warnings: Mutex<LogThrottle>,
-    /// Counts the statements that have got a reply, on any session.
-    pub(super) replies: AtomicU64,
+    /// When a statement has last got a reply, on any session, as nanoseconds of a `BootInstant`.
+    pub(super) last_reply: AtomicU64,
     /// Why the last login has failed, if that was a mistake and no outage.
     pub(super) last_mistake: Mutex<Option<String>>,
 }

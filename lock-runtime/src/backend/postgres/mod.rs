@@ -228,7 +228,7 @@ impl PostgresBackend {
         in_flight: &mut InFlight<PendingReply>,
     ) -> BackendResult<Acquired> {
         let deadline = self.deadline(timeout)?;
-        let replies = || self.database.connector.replies.load(Ordering::Relaxed);
+        let replies = || self.database.connector.last_reply.load(Ordering::Relaxed);
         let _permit = admit(&self.database.acquires, replies, &deadline).await?;
         let acquire = Request::Acquire(Acquire::new(claim, request)).into();
         *in_flight = InFlight::Request(self.database.pool.send(Kind::Lock, acquire, deadline.left())?);

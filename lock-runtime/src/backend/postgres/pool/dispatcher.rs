@@ -271,7 +271,8 @@ impl Dispatcher {
             session::Event::Reply(statement, reply) => {
                 // Even an error shows that the session is not silent.
                 self.entries[owner].recovery = None;
-                self.connector.replies.fetch_add(1, Ordering::Relaxed);
+                let now = Clock::Real.now().as_nanos();
+                self.connector.last_reply.store(now, Ordering::Relaxed);
                 match reply {
                     Ok(replies) => self.on_success(owner, statement, replies),
                     Err(error) => self.on_failure(owner, statement, error),

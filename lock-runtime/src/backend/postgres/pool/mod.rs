@@ -31,7 +31,8 @@ use super::connector::Connector;
 use super::error::{no_reply, unreadable_reply};
 use super::json;
 use super::statements::Encoded;
-use crate::backend::{Applied, BackendResult, runtime_ended};
+use crate::backend::{Applied, Away, BackendResult, runtime_ended};
+use crate::background::clock::BootInstant;
 use crate::background::runtime::Deadline;
 
 pub(super) struct Pool {
@@ -61,6 +62,7 @@ pub(super) enum Kind {
 pub(crate) struct PendingReply {
     connector: Arc<Connector>,
     deadline: Deadline,
+    timeout: Duration,
     /// See [`Queued::is_taken`].
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Receiver<BackendResult<Value>>,
@@ -97,6 +99,7 @@ impl Pool {
         Ok(PendingReply {
             connector: Arc::clone(&self.connector),
             deadline,
+            timeout,
             is_taken,
             reply,
         })
@@ -128,11 +131,18 @@ impl PendingReply {
         if let Ok(Ok(reply)) = self.deadline.limit(&mut self.reply).await {
             return json::decode(reply?).ok_or_else(unreadable_reply);
         }
-        if self.withdraw() {
-            Err(self.connector.not_sent())
+        let mut failure = if self.withdraw() {
+            self.connector.not_sent()
         } else {
-            Err(no_reply(Applied::Unknown))
+            no_reply(Applied::Unknown)
+        };
+        // Earlier replies do not count, because the server may have stopped just after them.
+        let last_reply = BootInstant::from_nanos(self.connector.last_reply.load(Ordering::Relaxed));
+        if failure.away == Away::Silent && last_reply > self.deadline.at().minus(self.timeout / 2) {
+            failure.away = Away::Slow;
+            failure.reason += "; other requests were answered meanwhile, so this connection may be overloaded";
         }
+        Err(failure)
     }
 
     /// Cancels the request if it is still unsent. Returns false if it is too late.

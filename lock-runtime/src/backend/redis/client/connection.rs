@@ -220,7 +220,10 @@ impl Connection {
         } else {
             match select(reply, Box::pin(self.until_hopeless(sent, progress, deadline))).await {
                 Either::Left((reply, _)) => reply,
-                Either::Right(_) => return Err(no_reply("waiting for a reply from", Applied::Unknown).into()),
+                Either::Right((away, _)) => {
+                    let failure = no_reply("waiting for a reply from", Applied::Unknown);
+                    return Err(BackendError { away, ..failure }.into());
+                }
             }
         };
         let (reply, latency) = reply.map_err(|error| self.command_error(error))?;
@@ -231,16 +234,16 @@ impl Connection {
     }
 
     /// Resolves when an overdue request should be given up: at its deadline, or once this
-    /// connection is found to be dead.
+    /// connection is found to be dead. Returns whether the server is silent, or only slow.
     ///
     /// `progress` is the value of [`Self::progress`] when the request was sent.
-    async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
+    async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) -> Away {
         let state = &*self.state;
         // If less than the minimum stall timeout has passed, the request is overdue only because
         // its deadline was very short. That can happen on a healthy connection, so give the request
         // up without marking the connection as stalled.
         if deadline.runtime().clock.now().since(sent) < MIN_STALL_TIMEOUT {
-            return;
+            return Away::Silent;
         }
         loop {
             let before = std::mem::replace(&mut progress, self.progress());
@@ -252,7 +255,7 @@ impl Connection {
             }
             let next_check = deadline.within(state.latency.stall_timeout(deadline.left()));
             if next_check.limit(state.dead.cancelled()).await.is_ok() || deadline.left().is_zero() {
-                return;
+                return if self.is_stalled() { Away::Silent } else { Away::Slow };
             }
         }
     }
