@@ -1,6 +1,6 @@
 //! What is no outage, and so lets no call with `on_unavailable = "run"` go on without its lock.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, LockManagerBuilder, current, distributed_lock};
@@ -191,4 +191,36 @@ async fn own_backlog_is_no_outage() {
     let calls = at_rate(400, 1_600, call).await;
     assert!(calls.iter().any(|call| call.output.is_err()), "there was no backlog");
     assert!(!calls.iter().any(|call| matches!(call.output, Ok(false))));
+}
+
+#[tokio::test]
+async fn mistake_stays_error_while_pgbouncer_delays_its_next_login() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::to(&server);
+    pooler.admin("SET server_login_retry = 15");
+    let url = format!("postgres://shop@127.0.0.1:{}/missing", pooler.port());
+    let locks = LockManager::connect_lazy(url).unwrap();
+    let is_refused = async || locks.inspect("a").await.unwrap_err().to_string().contains("missing");
+    eventually("a login is refused", TIMEOUT, is_refused).await;
+    // These calls outlast the timeout of a login.
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(10) {
+        let error = optional(&locks, &["a"]).await.unwrap_err();
+        assert!(error.to_string().contains("missing"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn refused_login_stays_error_beside_host_that_hangs() {
+    let server = PostgresServer::start();
+    let hangs = Proxy::to_port(server.port());
+    hangs.freeze();
+    let url = format!(
+        "postgres://nobody@127.0.0.1:{},127.0.0.1:{}/shop",
+        server.port(),
+        hangs.port()
+    );
+    let locks = LockManager::connect_lazy(url).unwrap();
+    let error = optional(&locks, &["a"]).await.unwrap_err();
+    assert!(error.to_string().contains("nobody"), "{error}");
 }

@@ -42,8 +42,6 @@ pub(super) struct Connector {
     pub(super) lost_schema_warnings: Mutex<LogThrottle>,
     /// When a statement has last got a reply, on any session, as nanoseconds of a `BootInstant`.
     pub(super) last_reply: AtomicU64,
-    /// Why the last login has failed, if that was a mistake and no outage.
-    pub(super) last_mistake: Mutex<Option<String>>,
 }
 
 impl Connector {
@@ -58,26 +56,27 @@ impl Connector {
         self.hosts.connect_timeout().unwrap_or_default()
     }
 
-    /// Builds the error of a request that has timed out while it waited for a session. The login
-    /// ahead of it will probably end as the last one has.
+    /// Builds the error of a request that has timed out while it waited for a session.
     pub(super) fn not_sent(&self) -> BackendError {
         let mut failure = no_reply(Applied::NotSent);
-        if let Some(mistake) = self.last_mistake.lock().clone() {
-            failure.away = Away::No;
-            failure.reason = mistake;
-        } else if let Some(reason) = self.hosts.reason_for_delay() {
+        if let Some(reason) = self.hosts.reason_for_delay() {
             failure.reason = reason;
         }
-        failure
+        self.hosts.explain_timeout(failure)
     }
 
     pub(super) async fn connect(&self) -> BackendResult<Connection> {
-        let connected = self.log_in().await;
-        *self.last_mistake.lock() = match &connected {
-            Err(failure) if !failure.is_away() => Some(failure.reason.clone()),
-            Ok(_) | Err(_) => None,
-        };
-        connected
+        match self.log_in().await {
+            Ok(connection) => {
+                self.hosts.record_answer(None);
+                Ok(connection)
+            }
+            Err(failure) if failure.away == Away::Silent => Err(self.hosts.explain_timeout(failure)),
+            Err(failure) => {
+                self.hosts.record_answer(Some(&failure));
+                Err(failure)
+            }
+        }
     }
 
     async fn log_in(&self) -> BackendResult<Connection> {

@@ -123,7 +123,7 @@ impl Refusal<'_> {
         let says = |text| self.message.contains(text);
         match self.code {
             // The server has not checked the password yet.
-            "28000" if says("pg_hba.conf") => Some(WrongPart::Login),
+            "28000" if says("pg_hba.conf") || says("certificate") => Some(WrongPart::Login),
             "28P01" | "28000" => Some(WrongPart::UserAndPassword),
             "3D000" => Some(WrongPart::Database),
             PGBOUNCER if says("authentication failed") => Some(WrongPart::UserAndPassword),
@@ -405,6 +405,7 @@ mod tests {
             (error("42501", "permission denied for view pg_locks"),              Permanent, No,          None),
             (error("42501", "row-level security hides all rows"),                Permanent, No,          None),
             (fatal("28000", "no pg_hba.conf entry for host"),                    Transient, No,          Some(Login)),
+            (fatal("28000", "connection requires a valid client certificate"),   Transient, No,          Some(Login)),
             (fatal("28000", "role \"shop\" does not exist"),                     Transient, No,          Some(UserAndPassword)),
             (fatal("28P01", "password authentication failed"),                   Transient, No,          Some(UserAndPassword)),
             (fatal("3D000", "database \"shop\" does not exist"),                 Transient, No,          Some(Database)),

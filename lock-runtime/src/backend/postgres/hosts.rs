@@ -31,6 +31,8 @@ pub(super) struct Hosts {
     /// For each endpoint, why it has given no connection. Empty once a primary has answered. It is
     /// shared, because a login to a host that hangs outlasts the callers that need the reasons.
     reasons: Mutex<Vec<String>>,
+    /// Why the last login that got an answer has failed, if that was a mistake and no outage.
+    last_mistake: Mutex<Option<String>>,
 }
 
 #[derive(Default)]
@@ -112,6 +114,24 @@ impl Hosts {
         self.primary.lock().add(connection);
     }
 
+    /// Records how a login has ended that did not time out. `failure` is `None` after a success.
+    pub(super) fn record_answer(&self, failure: Option<&BackendError>) {
+        *self.last_mistake.lock() = match failure {
+            Some(failure) if !failure.is_away() => Some(failure.reason.clone()),
+            Some(_) | None => None,
+        };
+    }
+
+    /// Blames the timeout of a login, or of a request behind one, on the last mistake, if there is
+    /// one. After a refusal, PgBouncer lets logins wait for its `server_login_retry`.
+    pub(super) fn explain_timeout(&self, mut failure: BackendError) -> BackendError {
+        if let Some(mistake) = self.last_mistake.lock().clone() {
+            failure.away = Away::No;
+            failure.reason = mistake;
+        }
+        failure
+    }
+
     /// Says what delays a login, for the error of a caller that has timed out.
     pub(super) fn reason_for_delay(&self) -> Option<String> {
         match (self.list_reasons(), self.resolver.slow_lookup()) {
@@ -132,6 +152,10 @@ impl Hosts {
                 }
                 Err(failure) => {
                     self.update_reasons(|reasons| reasons[index].clone_from(&failure.reason));
+                    // Another host may hang for longer than the callers wait.
+                    if !failure.is_away() {
+                        self.record_answer(Some(&failure));
+                    }
                     failures.push(failure);
                 }
             }
