@@ -6,7 +6,10 @@ use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager, LockManagerBuilder, current, distributed_lock};
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::common::{LONG, ms};
-use lock_tests::{Authority, Backend, ClusterGroup, Proxy, RedisServer, TIMEOUT, at_rate, eventually, on_each_server};
+use lock_tests::{
+    Authority, Backend, ClusterGroup, Fixture, Proxy, RedisServer, TIMEOUT, Topology, at_rate, eventually,
+    on_each_server,
+};
 
 /// Returns true if the body has run under its lock.
 #[distributed_lock(keys = keys, on_unavailable = "run", manager = locks)]
@@ -223,4 +226,23 @@ async fn refused_login_stays_error_beside_host_that_hangs() {
     let locks = LockManager::connect_lazy(url).unwrap();
     let error = optional(&locks, &["a"]).await.unwrap_err();
     assert!(error.to_string().contains("nobody"), "{error}");
+}
+
+#[tokio::test]
+async fn first_login_to_distant_server_gets_its_round_trips() {
+    let fixture = Fixture::remote(Topology::Sentinel, Duration::ZERO).await;
+    let _held = fixture.manager().lock("held").ttl(LONG).acquire().await.unwrap();
+    let locks = fixture.builder().connect_lazy().unwrap();
+    fixture.proxies().iter().for_each(|proxy| proxy.refuse(true));
+    // After such an outage, a call makes only its second attempt.
+    for _ in 0..2 {
+        assert!(!optional(&locks, &["held"]).await.unwrap());
+    }
+    for proxy in fixture.proxies() {
+        proxy.set_rtt(ms(250));
+        proxy.refuse(false);
+    }
+    // Without calls, the circuit breaker closes.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(optional(&locks, &["held"]).await.unwrap_err().is_conflict());
 }

@@ -6,7 +6,7 @@ use super::grant::Timing;
 use crate::backend::{BackendErrorKind, REPLY_GRACE, REPLY_TIMEOUT};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
-use crate::background::latency::MIN_STALL_TIMEOUT;
+use crate::background::latency::{MAX_ROUND_TRIP, MIN_STALL_TIMEOUT};
 use crate::options::{OnUnavailable, ResolvedOptions, WaitLimits};
 
 /// How long a call retries failed requests if it does not wait, or may run without its lock. Such a
@@ -23,7 +23,7 @@ pub(super) fn reply_grace(latency: Duration) -> Duration {
 /// Returns how long it may take to replace a connection and get a reply: 1.5 s, or ten round trips.
 /// A latency above the design range is that of a slow reply, and not of the network.
 pub(super) fn second_attempt_timeout(latency: Duration) -> Duration {
-    (latency * 10).clamp(Duration::from_millis(1_500), Duration::from_millis(2_500))
+    Duration::from_millis(1_500).max(latency.min(MAX_ROUND_TRIP) * 10)
 }
 
 /// The two limits of a call.
@@ -208,7 +208,8 @@ impl TimeLimits {
         self.failing_since.get_or_insert(timing.sent);
         self.begin_second_attempt();
         // Leave out a request that would have too little time for its reply.
-        let left = second_attempt_timeout(latency).saturating_sub(used + MIN_STALL_TIMEOUT.max(latency));
+        let left =
+            second_attempt_timeout(latency).saturating_sub(used + latency.clamp(MIN_STALL_TIMEOUT, MAX_ROUND_TRIP));
         match evidence {
             Evidence::Conclusive => AfterFailure::RunUnlocked,
             Evidence::Confirmed if left.is_zero() => AfterFailure::RunUnlocked,

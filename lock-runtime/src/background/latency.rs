@@ -11,6 +11,8 @@ pub(crate) const MAX_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// much longer before treating the silent one as dead. If the server was only paused, it replies on
 /// both at about the same time.
 pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
+/// The longest round trip that the library is designed for.
+pub(crate) const MAX_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// A latency below this threshold is too small to affect a timeout, and is stored as zero. The
 /// stored value then rarely changes, so threads do not contend for its cache line.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
@@ -28,6 +30,13 @@ impl Latency {
         if self.millis.load(Ordering::Relaxed) != millis {
             self.millis.store(millis, Ordering::Relaxed);
         }
+    }
+
+    /// Records a round trip of a login, so that callers know how long the rest of it may take. It
+    /// lowers nothing, because it may be that of a sentinel nearby.
+    #[cfg(any(feature = "redis", feature = "postgres"))]
+    pub(crate) fn record_login(&self, round_trip: Duration) {
+        self.record(round_trip.min(MAX_ROUND_TRIP).max(self.get()));
     }
 
     /// Returns the last latency, or zero if it was below [`NEGLIGIBLE`].

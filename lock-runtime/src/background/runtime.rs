@@ -241,6 +241,17 @@ impl RuntimeRef {
         self.0.get_or_init(|| Arc::downgrade(runtime));
     }
 
+    /// Awaits a request of a login, and records its round trip.
+    #[cfg(feature = "redis")]
+    pub(crate) async fn time_login<F: Future>(&self, request: F) -> F::Output {
+        let sent = tokio::time::Instant::now();
+        let reply = request.await;
+        if let Some(runtime) = self.get() {
+            runtime.latency.record_login(sent.elapsed());
+        }
+        reply
+    }
+
     /// Returns the runtime, unless it has ended or not started yet.
     pub(crate) fn get(&self) -> Option<Arc<BackgroundRuntime>> {
         self.0.get()?.upgrade()

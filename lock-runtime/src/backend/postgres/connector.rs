@@ -99,9 +99,8 @@ impl Connector {
             connection = open(longest * 2) => connection,
             connection = second => connection,
         }?;
-        // Calls learn early how far away the server is, and so how long the rest may take.
         if let Some(background) = self.background.get() {
-            background.latency.record(connection.round_trip);
+            background.latency.record_login(connection.round_trip);
         }
         let prepare = async {
             if !self.has_connected.swap(true, Ordering::Relaxed) {

@@ -114,8 +114,9 @@ impl RedisBackend {
     /// Same as [`single`](Self::single).
     pub(crate) fn sentinel(sentinels: &[Url], service: &str, settings: &BackendSettings) -> Result<Self, LockError> {
         let epoch = Arc::default();
-        let locator = SentinelLocator::new(sentinels, service, settings, Arc::clone(&epoch))?;
-        Ok(Self::at(Arc::new(locator), epoch, RuntimeRef::default(), settings))
+        let background = RuntimeRef::default();
+        let locator = SentinelLocator::new(sentinels, service, settings, Arc::clone(&epoch), background.clone())?;
+        Ok(Self::at(Arc::new(locator), epoch, background, settings))
     }
 
     /// Creates a backend for the cluster that these nodes belong to.

@@ -259,7 +259,10 @@ impl ConnectionsShared {
     ) -> BackendResult<Connection> {
         let (checked, has_set_nx_get) = join(
             timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, &opened)),
-            timeout(CHECK_TIMEOUT, version::has_set_nx_get(&opened)),
+            timeout(
+                CHECK_TIMEOUT,
+                self.background.time_login(version::has_set_nx_get(&opened)),
+            ),
         )
         .await;
         let checked = checked.map_err(|_| no_reply("waiting for the first reply from", Applied::No))?;

@@ -25,7 +25,7 @@ use crate::backend::settings::BackendSettings;
 use crate::backend::{
     Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, Cause, REPLY_TIMEOUT, invalid,
 };
-use crate::background::runtime::boxed;
+use crate::background::runtime::{RuntimeRef, boxed};
 use crate::error::LockError;
 use crate::sync::Mutex;
 
@@ -53,6 +53,7 @@ struct Sentinels {
     /// The master that the most recent connection used.
     current: Mutex<Option<(String, u16)>>,
     is_watching: AtomicBool,
+    background: RuntimeRef,
 }
 
 impl SentinelLocator {
@@ -63,6 +64,7 @@ impl SentinelLocator {
         service: &str,
         settings: &BackendSettings,
         data_loss_epoch: Arc<watch::Sender<u64>>,
+        background: RuntimeRef,
     ) -> Result<Self, LockError> {
         let mut sentinels = Vec::new();
         let mut master = None;
@@ -80,6 +82,7 @@ impl SentinelLocator {
             data_loss_epoch,
             current: Mutex::default(),
             is_watching: AtomicBool::new(false),
+            background,
         })))
     }
 }
@@ -92,7 +95,7 @@ impl Sentinels {
         let lookups = self.sentinels.iter().flatten().map(Endpoint::until_resolved);
         lookups.collect::<FuturesUnordered<_>>().next().await;
         let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
-        let query = |sentinel| query_master(sentinel, &self.service);
+        let query = |sentinel| query_master(sentinel, &self.service, &self.background);
         let mut replies: FuturesUnordered<_> = self.sentinels.iter().map(query).collect();
         let mut votes: HashMap<Option<(String, u16)>, usize> = HashMap::new();
         let mut failures = Vec::new();
@@ -230,10 +233,14 @@ impl ServerLocator for SentinelLocator {
 
 /// Queries one sentinel for the master's address. `sentinel` has one endpoint for each login to
 /// try. Returns `None` if the sentinel does not know the service.
-async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Option<(String, u16)>> {
+async fn query_master(
+    sentinel: &Sentinel,
+    service: &str,
+    background: &RuntimeRef,
+) -> BackendResult<Option<(String, u16)>> {
     let mut last = BackendError::transient(Away::No, "");
     for endpoint in sentinel {
-        match query_endpoint(endpoint, service).await {
+        match query_endpoint(endpoint, service, background).await {
             // A permanent failure may mean that the sentinel refused this login. Try the next
             // `endpoint`, which is the same sentinel with the master's credentials.
             Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
@@ -243,10 +250,17 @@ async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Optio
     Err(last)
 }
 
-async fn query_endpoint(sentinel: &Endpoint, service: &str) -> BackendResult<Option<(String, u16)>> {
+async fn query_endpoint(
+    sentinel: &Endpoint,
+    service: &str,
+    background: &RuntimeRef,
+) -> BackendResult<Option<(String, u16)>> {
     let connection = sentinel.open().await?;
     let request = cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service).to_owned();
-    let reply = connection.command(&request).await.map_err(classify)?;
+    let reply = background
+        .time_login(connection.command(&request))
+        .await
+        .map_err(classify)?;
     match reply.extract_error().map_err(classify)? {
         Value::Nil => Ok(None),
         Value::Array(parts) => {
