@@ -141,7 +141,7 @@ async fn pause_of_process_is_not_silence_of_server() {
 
 #[tokio::test(start_paused = true)]
 async fn call_in_long_outage_makes_only_its_second_attempt() {
-    for gap in [ms(2_000), ms(25_000)] {
+    for gap in [ms(2_000), ms(29_500)] {
         let (_, hangs) = MockBackend::default().manager();
         optional(&hangs, CallOptions::fail()).await;
         for options in policies() {

@@ -95,7 +95,7 @@ impl State {
         let next = match event {
             Event::Granted => Self::Up,
             Event::Replied => state.after_reply(now),
-            Event::Failed { sent, away } => state.after_failure(sent, away, now),
+            Event::Failed { sent, away } => self.at(sent).after_failure(sent, away, now),
             Event::Call { since } => return state.after_call(since, now),
             Event::ProbesFailed => match state {
                 Self::Away(outage) => Self::Down(Outage {
@@ -260,7 +260,7 @@ mod tests {
                 (fails(away, 3_999, 4_100),            ["Suspected", "Suspected", "Away",      "Down"]),
                 (fails(away, 4_000, 4_100),            ["Suspected", "Away",      "Away",      "Down"]),
                 (fails(Away::Refusing, 4_000, 4_100),  ["Suspected", "Suspected", "Away",      "Down"]),
-                (fails(away, 34_000, 34_000),          ["Suspected", "Away",      "Away",      "Down"]),
+                (fails(away, 34_000, 35_500),          ["Suspected", "Away",      "Away",      "Down"]),
                 (fails(away, 34_001, 34_001),          ["Suspected", "Suspected", "Suspected", "Suspected"]),
                 ((4_100, Event::ProbesFailed),         ["Up",        "Suspected", "Down",      "Down"]),
                 (call(5_499),                          ["Up",        "Suspected", "Away",      "Down"]),
