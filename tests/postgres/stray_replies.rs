@@ -56,6 +56,19 @@ async fn acquire_that_gets_error_of_another_leaves_no_lock() {
     }
 }
 
+#[tokio::test]
+async fn error_that_names_another_statement_closes_session() {
+    let database = TestDatabase::new();
+    let proxy = StatementProxy::to_port(database.port()).await;
+    let locks = connect(&url_through(&proxy, &database)).await;
+    let application = session(&url_through(&proxy, &database), "").await;
+    let fails = r#"CALL distributed_lock.run('[{"do": "sweep", "from": "no time"}]', 7)"#;
+    application.batch_execute(fails).await.unwrap_err();
+    proxy.replace_reply_to("lock:a", proxy.reply_to("no time"));
+    let _guard = hold(&locks, "a").await;
+    proxy.until_misled_session_is_closed().await;
+}
+
 /// Logs in, and makes calls that overlap with each other and with renewals. Returns the most
 /// statements that were in flight on one session.
 async fn most_in_flight(port: u16, url_at: impl Fn(u16) -> String) -> usize {

@@ -24,8 +24,8 @@ impl StatementId {
         Self(fastrand::i64(..))
     }
 
-    /// Returns the row if it has this id. Cancels the connection's token `closed` unless the reply
-    /// is that row or an error of the server.
+    /// Returns the row if it has this id. Cancels the connection's token `closed` if the reply is
+    /// another statement's.
     pub(super) fn accept(self, reply: Result<Row, Error>, closed: &CancellationToken) -> BackendResult<Row> {
         let failure = match reply {
             Ok(row) if self.is_in(&row) => return Ok(row),
@@ -34,7 +34,7 @@ impl StatementId {
                 "PostgreSQL's reply was for another statement, so the connection was closed; update the pooler or \
                  proxy in front of the server",
             ),
-            Err(error) if error.as_db_error().is_some() => return Err(self.refusal(error)),
+            Err(error) if error.as_db_error().is_some() => return Err(self.refusal(error, closed)),
             // A stray reply of another shape is an error of the protocol.
             Err(error) => classify(error),
         };
@@ -43,10 +43,13 @@ impl StatementId {
     }
 
     /// An error without this id may be another statement's, so it does not show that this one was
-    /// rolled back. It closes no session, because most such errors are the statement's own.
-    fn refusal(self, error: Error) -> BackendError {
-        let context = error.as_db_error().and_then(DbError::where_);
-        let is_named = context.is_some_and(|context| context.contains(&format!("/* {} */", self.0)));
+    /// rolled back. Without any id it closes no session, because most are the statement's own.
+    fn refusal(self, error: Error, closed: &CancellationToken) -> BackendError {
+        let named = error.as_db_error().and_then(DbError::where_).and_then(id_in_context);
+        let is_named = named == Some(self.0);
+        if named.is_some() && !is_named {
+            closed.cancel();
+        }
         let mut failure = classify(error);
         if !is_named {
             failure.applied = Applied::Unknown;
@@ -58,4 +61,11 @@ impl StatementId {
         let last = row.len().saturating_sub(1);
         row.try_get(last).is_ok_and(|id: i64| id == self.0)
     }
+}
+
+/// Finds the comment that `run` puts into the statement that runs its requests.
+fn id_in_context(context: &str) -> Option<i64> {
+    let (_, rest) = context.split_once("distributed_lock.apply($1) /* ")?;
+    let (id, _) = rest.split_once(" */")?;
+    id.parse().ok()
 }
