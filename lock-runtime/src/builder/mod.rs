@@ -535,12 +535,13 @@ impl LockManagerBuilder {
 
     /// Limits how long a call waits during an outage, even if its `wait` is longer. The call then
     /// returns [`LockError::Unavailable`], or goes on without its lock if it has
-    /// `on_unavailable = "run"`. Zero means a single attempt, but a call always makes a second one
-    /// before it goes on without its lock. Default: only `wait` applies.
+    /// `on_unavailable = "run"`. Zero means a single attempt, but one failure lets no call go on
+    /// without its lock. Default: only `wait` applies.
     ///
-    /// Detecting a hung server takes up to 2 s longer, and that second attempt adds 1.5 s. The time
-    /// to connect counts too, so allow a second or more for a distant server. The limit does not
-    /// apply to leaders, periodic jobs, workers, renewals or [`Lease::extend`](crate::Lease::extend).
+    /// Detecting a hung server takes up to 2 s longer, and the second attempt of such a call adds
+    /// 1.5 s or ten round trips. The time to connect counts too, so allow a second or more for a
+    /// distant server. The limit does not apply to leaders, periodic jobs, workers, renewals or
+    /// [`Lease::extend`](crate::Lease::extend).
     ///
     /// ```
     /// # async fn example() -> Result<(), lock_runtime::LockError> {

@@ -7,7 +7,8 @@
 //! Grace       Refuses calls from outside a body. No job or tick starts, and leaders stop.
 //!    │ no started job and no held lease is left, or `grace` is over
 //!    ▼
-//! Stopping    Also refuses calls in a body, and operations on the queue. Bodies lose their leases.
+//! Stopping    Also refuses calls in a body, and operations on the queue except in a compensation.
+//!    │        Bodies lose their leases.
 //!    │ no task is left, or `BODY_DROP_TIMEOUT` is over
 //!    ▼
 //! Cleanup     Releases the leases of bodies that were not dropped. Workers drop their jobs.
@@ -19,7 +20,8 @@
 //! the background thread stops, and `shutdown` returns
 //! ```
 //!
-//! The phase only moves forward, so of concurrent shutdowns the fastest decides.
+//! The phase only moves forward, so of concurrent shutdowns the fastest decides. A manager that
+//! was never used goes from `Grace` straight to `Closed`.
 //! `manager/shutdown.rs` takes the steps. Each wait below ends early once no task is left.
 //!
 //! | limit | time | counted from | what happens then |

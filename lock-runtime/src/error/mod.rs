@@ -271,9 +271,9 @@ pub enum LockError {
     /// running can still acquire more locks. Let a server finish its requests before you call
     /// `shutdown`.
     ///
-    /// A call that gets this error has not begun its body, and an operation on the queue has
-    /// changed nothing. Only [`lead`](crate::LockRequest::lead) also returns it for work that it
-    /// has dropped.
+    /// A call that gets this error has not begun its body, unless that body has passed on the error
+    /// of a nested call. An operation on the queue has changed nothing. Only
+    /// [`lead`](crate::LockRequest::lead) also returns it for work that it has dropped.
     #[error("the request{} was refused because the lock manager is shut down", for_key(.key.as_ref()))]
     #[non_exhaustive]
     ShutDown {

@@ -290,8 +290,8 @@ impl LockManager {
     ///    `compensate` calls of the bodies that it has stopped. All that takes at most 5 s. If the
     ///    backend does not reply in that time, a lock stays held until its ttl expires, and a job
     ///    runs again. Compensations may call locked functions, whose leases are lost after 4 of
-    ///    those seconds. Only they can still begin an operation on the queue, but the manager waits
-    ///    for those that have begun.
+    ///    those seconds. Only a compensation can still begin an operation on the queue, but the
+    ///    manager waits for operations that have begun.
     ///
     /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
     /// in the last few seconds, `shutdown` waits 1.5 s for it to arrive, and then deletes its lock.

@@ -59,6 +59,9 @@ impl OptionalMethod {
 impl StoreError {
     /// Wraps an error or a message. The manager assumes that the request may have taken effect, and
     /// that a retry may succeed. If in doubt, use this constructor.
+    ///
+    /// It counts as an outage, so bodies with `on_unavailable = "run"` then run without their
+    /// locks. For a mistake in the setup, use [`permanent`](Self::permanent).
     pub fn new(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self {
             kind: Kind::Transient,

@@ -34,7 +34,7 @@
 //! | any state | the manager shuts down, or its background thread has stopped |
 //!
 //! With `on_unavailable = "run"`, an open breaker or a confirmed outage in `Failed` ends the call
-//! without a lease instead.
+//! without a lease instead. Despite the breaker, it still asks a server that refuses requests.
 //!
 //! A [`ServerPosition`] is no state, because it lasts through several. In `Asking`, a call
 //! asks for one if it polls for a contended queue, and otherwise has none. It loses the position

@@ -45,7 +45,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// - [`LockError::Unavailable`], after at most 5 s, if the backend does not reply;
 /// - [`LockError::Unsupported`], if the backend has no job queue;
 /// - [`LockError::ShutDown`], once the grace period of a [shutdown](LockManager::shutdown) is over.
-///   Nothing was changed then. An operation that has begun gets its reply, or `Unavailable`.
+///   Nothing was changed then. An operation that has begun gets its reply, or `Unavailable`. Only
+///   [`wait`](Self::wait) is cut short.
 ///
 /// ```
 /// # use lock_runtime::jobs::JobState;
