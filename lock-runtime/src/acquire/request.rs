@@ -32,7 +32,7 @@ pub(super) struct Request {
 
 pub(super) enum Failure {
     Error(BackendError),
-    /// The request has timed out while this process did not run, so it says nothing about the server.
+    /// The request has timed out while this process did not run, so the server may be fine.
     Interrupted,
 }
 

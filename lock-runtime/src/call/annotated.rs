@@ -263,11 +263,11 @@ mod tests {
         static OPTIONAL: CallOptions = CallOptions::fail().run_when_unavailable();
         static REQUIRED: CallOptions = CallOptions::fail();
         static PATIENT: CallOptions = CallOptions::retry();
-        // The upper attribute takes 6 s. A request has at least 700 ms for its reply.
+        // The upper attribute takes 6 s. `"retry"` waits for 10 s in all, and then for a reply.
         for (lower, runs, took) in [
             (&OPTIONAL, true, 6_000),
-            (&REQUIRED, false, 6_700),
-            (&PATIENT, false, 10_700),
+            (&REQUIRED, false, 6_000),
+            (&PATIENT, false, 10_500),
         ] {
             let (_, hangs) = MockBackend::default().manager();
             let mut call = Call::new();

@@ -52,7 +52,8 @@ async fn breaker_resets_after_1500_ms_without_calls() {
 async fn probe_closes_breaker_unless_outage_persists() {
     let permanent = failed(BackendErrorKind::Permanent, Applied::No);
     for (reply, closes) in [(Ok(granted()), true), (permanent, true), (unsent(), false)] {
-        let failures = (0..13).map(|_| unsent());
+        // The first probes, and one each at 3 s and at 4 s.
+        let failures = (0..14).map(|_| unsent());
         let backend = always(unconfirmed).probes(failures.chain([reply]).map(|reply| (AT_ONCE, reply)));
         let times = (0..=6).map(|second| second * 1_000);
         let (rejected, _) = calls_at(backend, times).await;

@@ -382,7 +382,6 @@ mod tests {
     #[rustfmt::skip]
     fn failures_are_classified() {
         let table = [
-            //                                                                   retry      away         wrong part
             (error("25006", "this session is read-only"),                        Transient, Refusing,    None),
             (error("53100", "could not extend file"),                            Transient, Refusing,    None),
             (error("53200", "out of shared memory"),                             Transient, Refusing,    None),

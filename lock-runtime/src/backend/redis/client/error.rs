@@ -276,7 +276,6 @@ mod tests {
 
         let client = |kind| RedisError::from((kind, "as the client reports it"));
         let table = [
-            //                                                        retry      away         applied
             (io(ConnectionRefused),                                   Transient, Unreachable, No),
             (io(BrokenPipe),                                          Transient, Unreachable, Unknown),
             (reply("no upstream host"),                               Transient, Unreachable, Unknown),
