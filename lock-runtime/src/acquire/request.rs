@@ -86,10 +86,12 @@ impl Acquirer {
                 sent: request.sent,
                 replied: acquirer.clock().now(),
             };
-            if acquirer.is_interrupted(&reply, timing) {
-                return Some((Err(Failure::Interrupted), timing.replied));
+            if reply.is_err() || acquirer.context().outages.has_failures() {
+                if acquirer.is_interrupted(&reply, timing) {
+                    return Some((Err(Failure::Interrupted), timing.replied));
+                }
+                acquirer.record_outcome(&request, &reply, timing.replied);
             }
-            acquirer.record_outcome(&request, &reply, timing.replied);
             acquirer.record_stored(request, &reply);
             Some((reply.map_err(Failure::Error), timing.replied))
         };
@@ -136,6 +138,7 @@ impl Acquirer {
     }
 
     /// Reports the outcome here, and not in the call, whose caller may poll it much later.
+    #[cold]
     fn record_outcome(self: &Arc<Self>, request: &Request, reply: &BackendResult<Acquired>, now: BootInstant) {
         let keys = request.claim.keys.all();
         self.context().outages.record(keys, reply, request.sent, now);

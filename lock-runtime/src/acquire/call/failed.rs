@@ -23,6 +23,7 @@ const SHORTEST_LOGGED: Duration = Duration::from_millis(500);
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 impl AcquireCall<'_> {
+    #[cold]
     pub(super) fn retry_or_give_up(&mut self, failure: Failure, timing: Timing) -> Result<State, LockError> {
         let error = match failure {
             Failure::Error(error) => error,
@@ -103,6 +104,7 @@ impl AcquireCall<'_> {
     }
 
     /// Returns how a call ends that is not worth sending, because of an outage.
+    #[cold]
     pub(super) fn end_without_request(&mut self) -> Option<Result<Acquisition, LockError>> {
         let outages = &self.acquirer.context().outages;
         let now = self.limits.started;

@@ -65,7 +65,7 @@ impl Outages {
                 let away = failure.away;
                 self.apply(keys, Event::Failed { sent, away }, now);
             }
-            Ok(Acquired::Granted { .. }) if self.has_failures() => drop(self.apply(keys, Event::Granted, now)),
+            Ok(Acquired::Granted { .. }) => drop(self.apply(keys, Event::Granted, now)),
             Ok(_) | Err(_) => self.record_reply(keys, now),
         }
     }
