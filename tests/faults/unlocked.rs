@@ -100,6 +100,19 @@ async fn calls_beyond_limit_of_frozen_connection_run() {
     }
 }
 
+/// The server still accepts logins, and answers the requests that cancel statements.
+#[tokio::test]
+async fn calls_run_while_commits_wait_for_standby() {
+    let mut server = PostgresServer::start();
+    let builder = LockManager::builder().url(server.url()).outage_timeout(ms(200));
+    let locks = builder.connect().await.unwrap();
+    server.set("synchronous_standby_names", "*");
+    for call in at_rate(20, 120, |id| is_locked(&locks, id)).await {
+        assert!(!call.output.unwrap());
+    }
+    server.kill();
+}
+
 #[tokio::test]
 async fn calls_run_while_pgbouncer_turns_clients_away() {
     let server = PostgresServer::start();

@@ -271,8 +271,15 @@ impl Dispatcher {
             session::Event::Reply(statement, reply) => {
                 // Even an error shows that the session is not silent.
                 self.entries[owner].recovery = None;
-                let now = Clock::Real.now().as_nanos();
-                self.connector.last_reply.store(now, Ordering::Relaxed);
+                // The error of a statement that was given up is probably the answer to our cancel.
+                let is_served = match &reply {
+                    Ok(_) => true,
+                    Err(error) => statement.is_awaited() && !error.is_away(),
+                };
+                if is_served {
+                    let now = Clock::Real.now().as_nanos();
+                    self.connector.last_reply.store(now, Ordering::Relaxed);
+                }
                 match reply {
                     Ok(replies) => self.on_success(owner, statement, replies),
                     Err(error) => self.on_failure(owner, statement, error),
