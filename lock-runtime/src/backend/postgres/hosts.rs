@@ -20,6 +20,10 @@ use crate::sync::Mutex;
 /// longer if the former primary hangs.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// For how long a refused login explains the timeouts of later ones. By default, PgBouncer lets
+/// logins wait for 15 s after a refusal (`server_login_retry`).
+const MISTAKE_MEMORY: Duration = Duration::from_secs(30);
+
 const FAILOVER_ADVICE: &str = "; during a failover, this lasts until a standby is promoted";
 
 #[derive(Default)]
@@ -31,8 +35,8 @@ pub(super) struct Hosts {
     /// For each endpoint, why it has given no connection. Empty once a primary has answered. It is
     /// shared, because a login to a host that hangs outlasts the callers that need the reasons.
     reasons: Mutex<Vec<String>>,
-    /// Why the last login that got an answer has failed, if that was a mistake and no outage.
-    last_mistake: Mutex<Option<String>>,
+    /// When and why the last login that got an answer has failed, if that was no outage.
+    last_mistake: Mutex<Option<(Instant, String)>>,
 }
 
 #[derive(Default)]
@@ -117,15 +121,16 @@ impl Hosts {
     /// Records how a login has ended that did not time out. `failure` is `None` after a success.
     pub(super) fn record_answer(&self, failure: Option<&BackendError>) {
         *self.last_mistake.lock() = match failure {
-            Some(failure) if !failure.is_away() => Some(failure.reason.clone()),
+            Some(failure) if !failure.is_away() => Some((Instant::now(), failure.reason.clone())),
             Some(_) | None => None,
         };
     }
 
-    /// Blames the timeout of a login, or of a request behind one, on the last mistake, if there is
-    /// one. After a refusal, PgBouncer lets logins wait for its `server_login_retry`.
+    /// Blames the timeout of a login, or of a request behind one, on a recent mistake.
     pub(super) fn explain_timeout(&self, mut failure: BackendError) -> BackendError {
-        if let Some(mistake) = self.last_mistake.lock().clone() {
+        if let Some((answered, mistake)) = self.last_mistake.lock().clone()
+            && answered.elapsed() < MISTAKE_MEMORY
+        {
             failure.away = Away::No;
             failure.reason = mistake;
         }
@@ -238,4 +243,19 @@ fn replaced_during_login(connection: &Connection) -> BackendError {
             connection.endpoint
         ),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn old_mistake_hides_no_outage() {
+        let hosts = Hosts::default();
+        let timeout = || hosts.explain_timeout(no_reply(Applied::No)).away;
+        hosts.record_answer(Some(&BackendError::permanent("a wrong password")));
+        assert_eq!(timeout(), Away::No);
+        tokio::time::sleep(MISTAKE_MEMORY).await;
+        assert_eq!(timeout(), Away::Silent);
+    }
 }
