@@ -133,7 +133,9 @@ impl Acquirer {
     /// Returns true if a request has timed out, but this process did not run for a good part of its
     /// time.
     pub(super) fn is_interrupted(&self, reply: &BackendResult<Acquired>, timing: Timing) -> bool {
-        let has_timed_out = reply.as_ref().is_err_and(|error| error.away == Away::Silent);
+        let has_timed_out = reply
+            .as_ref()
+            .is_err_and(|error| matches!(error.away, Away::Silent | Away::Slow));
         has_timed_out && self.stalls.total(timing.sent, timing.replied) > timing.latency() / 3
     }
 

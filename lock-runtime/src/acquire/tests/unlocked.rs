@@ -1,7 +1,7 @@
 //! Tests when a call with `on_unavailable = "run"` goes on without its lock.
 
 use super::*;
-use crate::backend::BackendResult;
+use crate::backend::{Away, BackendError, BackendResult};
 
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
@@ -137,6 +137,21 @@ async fn pause_of_process_is_not_silence_of_server() {
         let ((outcome, _), ()) = tokio::join!(optional(&manager, options), pauses);
         assert_eq!(outcome, Outcome::Conflict);
     }
+}
+
+/// After a pause, the replies to other requests arrive first.
+#[tokio::test(start_paused = true)]
+async fn pause_of_process_is_not_slowness_of_server() {
+    let slow = Err(BackendError::unknown(Away::Slow, "no reply"));
+    let replies = [(ms(4_000), slow), (ms(40), Ok(BUSY))];
+    let (_, manager) = MockBackend::default().acquires(replies).manager();
+    let pause = async {
+        sleep(ms(100)).await;
+        tokio::time::advance(ms(5_200)).await;
+    };
+    let options = CallOptions::fail();
+    let (ended, ()) = tokio::join!(acquire(&manager, &options), pause);
+    assert!(ended.map(drop).unwrap_err().is_conflict());
 }
 
 #[tokio::test(start_paused = true)]
