@@ -96,6 +96,8 @@ impl State {
             Event::Granted => Self::Up,
             Event::Replied => state.after_reply(now),
             Event::Failed { sent, away } => self.at(sent).after_failure(sent, away, now),
+            // A request in flight may still confirm evidence that has expired since it was sent.
+            Event::Call { .. } if state == Self::Up => self,
             Event::Call { since } => return state.after_call(since, now),
             Event::ProbesFailed => match state {
                 Self::Away(outage) => Self::Down(Outage {
@@ -282,6 +284,16 @@ mod tests {
             (fails(Away::Refusing, 4_000, 4_100),    ["Suspected", "Away",      "Away", "Down"]),
             (fails(Away::Unreachable, 4_000, 4_100), ["Suspected", "Away",      "Away", "Down"]),
         ]);
+    }
+
+    #[test]
+    fn later_call_keeps_evidence_for_request_in_flight() {
+        let events = [
+            fails(Away::Silent, 0, 0),
+            call(30_100),
+            fails(Away::Silent, 29_900, 31_400),
+        ];
+        assert_eq!(name(after(&events).0), "Away");
     }
 
     #[test]
