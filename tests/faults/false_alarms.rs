@@ -165,7 +165,10 @@ async fn dead_cluster_node_unlocks_no_key_of_another_node() {
     assert!(waited.unwrap_err().is_unavailable());
     assert!(optional(&locks, &[&held]).await.unwrap_err().is_conflict());
 
-    // The replies of a healthy node say nothing about the dead one.
+    // The replies of a healthy node say nothing about the dead one. It hangs now, because two quick
+    // failures could come between two of those replies.
+    cluster.proxy(0).freeze();
+    cluster.proxy(0).refuse(false);
     let conflicts = async {
         loop {
             assert!(optional(&locks, &[&held]).await.unwrap_err().is_conflict());
