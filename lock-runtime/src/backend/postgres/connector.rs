@@ -40,7 +40,8 @@ pub(super) struct Connector {
     /// True once a session has been ready for requests.
     pub(super) has_been_ready: AtomicBool,
     pub(super) lost_schema_warnings: Mutex<LogThrottle>,
-    /// When the server has last served a statement, on any session, as nanoseconds of a `BootInstant`.
+    /// When the server has last served a statement, on any session, as nanoseconds of a
+    /// `BootInstant`.
     pub(super) last_reply: AtomicU64,
 }
 
