@@ -106,7 +106,11 @@ impl History {
             Outcome::ShutDown => !self.shut_down.is_empty(),
             Outcome::Unavailable => {
                 let lock = error.key().and_then(|key| self.calls[call].lock(key.as_str()));
-                self.has_real_clock && !lock.is_some_and(|lock| lock.has("on_unavailable"))
+                let is_optional = lock.is_some_and(|lock| lock.has("on_unavailable"));
+                // The release of a lost grant can wait on a dead connection for longer than
+                // `outage_timeout`. The server replies meanwhile, so the body must not run.
+                let meets_own_grant = error.to_string().contains("this process's earlier release");
+                self.has_real_clock && (!is_optional || meets_own_grant)
             }
             _ => false,
         }
