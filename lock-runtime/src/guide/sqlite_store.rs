@@ -54,11 +54,12 @@ impl SqliteStore {
             tx.commit().map(|()| output)
         });
         task.await
-            .map_err(StoreError::new)?
+            .map_err(StoreError::retryable)?
             .map_err(|error| match error.sqlite_error_code() {
                 // `Unknown` is SQLITE_ERROR, such as a missing table.
                 Some(ErrorCode::Unknown | ErrorCode::ReadOnly) => StoreError::permanent(error),
-                _ => StoreError::new(error),
+                Some(ErrorCode::DatabaseBusy | ErrorCode::DiskFull) => StoreError::new(error),
+                _ => StoreError::retryable(error),
             })
     }
 }

@@ -10,7 +10,8 @@ use std::fmt;
 /// use lock_runtime::store::StoreError;
 ///
 /// let timeout = std::io::Error::from(std::io::ErrorKind::TimedOut);
-/// assert!(!StoreError::new(timeout).is_permanent());
+/// assert!(StoreError::new(timeout).is_outage());
+/// assert!(!StoreError::retryable("the row of this lock is locked").is_outage());
 /// assert!(StoreError::permanent("the table `locks` is missing; run the migrations").is_permanent());
 /// ```
 #[derive(Debug)]
@@ -21,7 +22,8 @@ pub struct StoreError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Transient,
+    Outage,
+    Retryable,
     Permanent,
     Unsupported(OptionalMethod),
 }
@@ -57,14 +59,24 @@ impl OptionalMethod {
 }
 
 impl StoreError {
-    /// Wraps an error or a message. The manager assumes that the request may have taken effect, and
-    /// that a retry may succeed. If in doubt, use this constructor.
+    /// Wraps an error or a message which says that the store is away: no connection can be made, it
+    /// is silent, or it says that it cannot serve now. The manager assumes that the request may
+    /// have taken effect, and that a retry may succeed.
     ///
-    /// It counts as an outage, so bodies with `on_unavailable = "run"` then run without their
-    /// locks. For a mistake in the setup, use [`permanent`](Self::permanent).
+    /// **Bodies with `on_unavailable = "run"` then run without their locks.** If in doubt, use
+    /// [`retryable`](Self::retryable).
     pub fn new(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self {
-            kind: Kind::Transient,
+            kind: Kind::Outage,
+            inner: error.into(),
+        }
+    }
+
+    /// Like [`new`](Self::new), for a failure that is no outage, such as a deadlock, an untrusted
+    /// certificate or an unknown error code. No body runs without its lock because of it.
+    pub fn retryable(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self {
+            kind: Kind::Retryable,
             inner: error.into(),
         }
     }
@@ -89,13 +101,19 @@ impl StoreError {
     /// Returns true if a retry cannot succeed.
     #[must_use]
     pub fn is_permanent(&self) -> bool {
-        self.kind != Kind::Transient
+        matches!(self.kind, Kind::Permanent | Kind::Unsupported(_))
+    }
+
+    /// Returns true if the error was made by [`new`](Self::new), so the store is away.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        self.kind == Kind::Outage
     }
 
     pub(crate) fn missing_method(&self) -> Option<OptionalMethod> {
         match self.kind {
             Kind::Unsupported(method) => Some(method),
-            Kind::Transient | Kind::Permanent => None,
+            Kind::Outage | Kind::Retryable | Kind::Permanent => None,
         }
     }
 }

@@ -154,8 +154,10 @@ pub(super) fn failed(error: StoreError) -> BackendError {
         (BackendErrorKind::Unsupported(method), Away::No, Applied::No)
     } else if error.is_permanent() {
         (BackendErrorKind::Permanent, Away::No, Applied::No)
-    } else {
+    } else if error.is_outage() {
         (BackendErrorKind::Transient, Away::Unreachable, Applied::Unknown)
+    } else {
+        (BackendErrorKind::Transient, Away::No, Applied::Unknown)
     };
     BackendError::new(kind, away, applied, with_sources(&error)).with_source(error)
 }
@@ -166,11 +168,7 @@ pub(super) fn panicked(error: JoinError) -> BackendError {
         .as_deref()
         .and_then(crate::error_text::panic_message)
         .unwrap_or("no message");
-    let failure = failed(StoreError::new(format!("the lock store panicked: {message}")));
-    BackendError {
-        away: Away::No,
-        ..failure
-    }
+    failed(StoreError::retryable(format!("the lock store panicked: {message}")))
 }
 
 #[cfg(test)]
@@ -188,6 +186,7 @@ mod tests {
         let table = [
             (no_reply(),                                 Transient,           Away::Silent),
             (failed(StoreError::new("down")),            Transient,           Away::Unreachable),
+            (failed(StoreError::retryable("deadlock")),  Transient,           Away::No),
             (failed(StoreError::permanent("no table")),  Permanent,           Away::No),
             (failed(StoreError::unsupported(method)),    Unsupported(method), Away::No),
             (panicked(panic),                            Transient,           Away::No),
