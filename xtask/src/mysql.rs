@@ -86,6 +86,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         return shell.run(chaos.env("LOCK_TESTS_SECONDS", (minutes * 60).to_string()));
     }
     shell.run(&mut cargo(&first, &format!("test {PACKAGES} --doc")))?;
+    shell.run(&mut cargo(&first, &format!("test {PACKAGES} --lib")))?;
     // `server` covers every statement, so the other suites need only one of the servers. MariaDB
     // gets those that start many, because it starts faster.
     let plan = match flags.server {

@@ -7,7 +7,7 @@ use lock_runtime::store::StoreError;
 use sqlx::mysql::{MySqlConnectOptions, MySqlQueryResult, MySqlRow};
 use sqlx::{AssertSqlSafe, ConnectOptions, Connection as _, Either, Executor, MySqlConnection};
 
-use crate::error::{USE_ROW_FORMAT, USE_TLS, explain, read_only};
+use crate::error::{USE_ROW_FORMAT, USE_TLS, explain, explain_login, read_only};
 use crate::sql::column;
 
 /// - `READ COMMITTED` takes no gap locks, which would block neighbouring keys.
@@ -34,7 +34,7 @@ pub(crate) struct Connection {
 impl Connection {
     /// Checks the server each time, because the address may lead to another one after a failover.
     pub(crate) async fn open(options: &MySqlConnectOptions) -> Result<Self, StoreError> {
-        let mut inner = options.connect().await.map_err(explain)?;
+        let mut inner = options.connect().await.map_err(|error| explain_login(error, options))?;
         let mut variables = HashMap::new();
         for row in inner.fetch_all(SET_UP).await.map_err(explain)? {
             variables.insert(column(&row, 0)?, column::<Option<_>>(&row, 1)?.unwrap_or_default());

@@ -30,7 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::connection::Connection;
-use crate::error::{DEADLOCK, LOCK_NOWAIT, LOCK_WAIT_TIMEOUT, explain, is_session_limit, no_reply, number};
+use crate::error::{DEADLOCK, LOCK_NOWAIT, LOCK_WAIT_TIMEOUT, duplicate, explain, is_session_limit, no_reply, number};
 use crate::sql::LOCKS;
 
 /// The sixteenth session is for the login that looks for stalled ones.
@@ -312,17 +312,12 @@ impl Pool {
             }
             return;
         }
-        let copy = if error.is_permanent() {
-            StoreError::permanent
-        } else {
-            StoreError::new
-        };
         for request in self
             .queues
             .iter()
             .flat_map(|queue| mem::take(&mut *lock(&queue.requests)))
         {
-            request.answer(Err(copy(error.to_string())));
+            request.answer(Err(duplicate(error)));
         }
     }
 }

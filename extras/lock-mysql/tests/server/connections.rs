@@ -138,6 +138,15 @@ async fn overlapping_logins_report_their_error() {
 }
 
 #[tokio::test]
+async fn blocked_row_is_no_outage() {
+    let server = MySqlServer::start();
+    let store = connect(&server.url()).await;
+    let _blocker = block(&server).await;
+    let error = store.try_acquire("blocked", "token", TTL).await.unwrap_err();
+    assert!(!error.is_permanent() && !error.is_outage(), "{error}");
+}
+
+#[tokio::test]
 async fn blocked_row_does_not_delay_other_keys() {
     let server = MySqlServer::start();
     let store = connect(&server.url()).await;

@@ -37,7 +37,9 @@ async fn wrong_url_is_refused() {
         assert!(refusal(url, cure).await.is_permanent());
     }
     let unreachable = format!("mysql://shop:secret@127.0.0.1:{}/shop", unused_port());
-    assert!(!refusal(&unreachable, "host and port").await.is_permanent());
+    assert!(refusal(&unreachable, "host and port").await.is_outage());
+    let stopped = "mysql://shop:secret@localhost/shop?socket=/no/such/socket";
+    assert!(refusal(stopped, "`socket`").await.is_outage());
 }
 
 #[tokio::test]
@@ -74,7 +76,7 @@ async fn read_only_server_is_refused_until_it_accepts_writes() {
     refusal(&server.url(), "the primary").await;
     let error = store.try_acquire("key", "token", TTL).await.unwrap_err();
     assert!(
-        !error.is_permanent() && error.to_string().contains("the primary"),
+        error.is_outage() && error.to_string().contains("the primary"),
         "{error}"
     );
     sql(&server, "SET GLOBAL read_only = OFF").await;
@@ -170,7 +172,12 @@ async fn tls_needs_a_trusted_certificate() {
     ]);
     refusal(&(server.url() + "?ssl-mode=disabled"), "TLS").await;
     let url = server.url() + "?ssl-mode=verify_identity";
-    refusal(&url, "`ssl-ca`").await;
+    assert!(!refusal(&url, "`ssl-ca`").await.is_outage());
+    assert!(
+        !refusal(&format!("{url}&ssl-ca=/no/such/file"), "`ssl-ca`")
+            .await
+            .is_outage()
+    );
     let store = connect(&format!("{url}&{}", option("ssl-ca", authority.pem()))).await;
     assert!(store.try_acquire("key", "token", TTL).await.unwrap().is_some());
 }
