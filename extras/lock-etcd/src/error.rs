@@ -1,4 +1,7 @@
-//! Classifies etcd errors as permanent (an operator must act) or temporary (a retry may succeed).
+//! Decides of an etcd error whether a retry may succeed, and whether the cluster is away.
+
+use std::error::Error as StdError;
+use std::io::{self, ErrorKind};
 
 use etcd_client::Error;
 use lock_runtime::store::StoreError;
@@ -6,6 +9,10 @@ use lock_runtime::store::StoreError;
 pub(crate) const OUTDATED_TOKEN: &str = "revision of auth store is old";
 
 const SMALLER_RESULT: &str = "return less than 1.5 MiB from a function with `once`";
+
+/// The gRPC status codes `CANCELLED`, `DEADLINE_EXCEEDED`, `RESOURCE_EXHAUSTED` and `UNAVAILABLE`.
+/// With them, a member says that it is stopping, slow, busy or without a leader.
+const CANNOT_SERVE: [i32; 4] = [1, 4, 8, 14];
 
 /// Substrings of etcd's permanent errors, each with advice on how to fix it. The gRPC status codes
 /// are ambiguous, so etcd's own client also matches on messages (`rpctypes/error.go`).
@@ -46,15 +53,7 @@ pub(crate) fn was_rejected(error: &Error) -> bool {
 
 pub(crate) fn classify(error: Error) -> StoreError {
     match &error {
-        Error::GRpcStatus(status) => match CURES.iter().find(|(text, _)| status.message().contains(text)) {
-            Some((_, cure)) => StoreError::permanent(format!("{}; {cure}", status.message())),
-            None => {
-                // Build the message here, because etcd-client's message omits the root cause.
-                let cause = std::iter::successors(std::error::Error::source(status), |cause| cause.source()).last();
-                let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
-                StoreError::new(format!("a request to etcd failed: {}{cause}", status.message()))
-            }
-        },
+        Error::GRpcStatus(status) => classify_status(status.code().into(), status.message(), status.source()),
         Error::InvalidUri(cause) => StoreError::permanent(format!(
             "invalid etcd endpoint: {cause}; write `http://host:2379` or `https://host:2379`"
         )),
@@ -67,7 +66,81 @@ pub(crate) fn classify(error: Error) -> StoreError {
             let cause = std::error::Error::source(outer).map_or_else(|| outer.to_string(), ToString::to_string);
             StoreError::permanent(format!("invalid etcd endpoint or TLS settings: {cause}"))
         }
-        Error::Internal(message) => StoreError::new(message.clone()),
-        _ => StoreError::new(error),
+        Error::IoError(_) => StoreError::new(error),
+        Error::Internal(message) => StoreError::retryable(message.clone()),
+        _ => StoreError::retryable(error),
+    }
+}
+
+/// A status has a `source` if the connection has failed, and none if a member has sent it.
+fn classify_status(code: i32, message: &str, source: Option<&(dyn StdError + 'static)>) -> StoreError {
+    if let Some((_, cure)) = CURES.iter().find(|(text, _)| message.contains(text)) {
+        return StoreError::permanent(format!("{message}; {cure}"));
+    }
+    // Build the message here, because etcd-client's message omits the root cause.
+    let Some(cause) = std::iter::successors(source, |&cause| cause.source()).last() else {
+        let reason = format!("a request to etcd failed: {message}");
+        if CANNOT_SERVE.contains(&code) {
+            return StoreError::new(reason);
+        }
+        return StoreError::retryable(reason);
+    };
+    let reason = format!("a request to etcd failed: {message} ({cause})");
+    // That is how rustls reports a certificate that either side has rejected.
+    let is_tls_error = cause
+        .downcast_ref::<io::Error>()
+        .is_some_and(|error| error.kind() == ErrorKind::InvalidData);
+    if is_tls_error {
+        StoreError::retryable(format!(
+            "{reason}; check the certificates in `ConnectOptions::with_tls`"
+        ))
+    } else {
+        StoreError::new(reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a retry may help, and whether the cluster is away.
+    type Answers = (bool, bool);
+    const MISTAKE: Answers = (false, false);
+    const RETRYABLE: Answers = (true, false);
+    const OUTAGE: Answers = (true, true);
+
+    #[test]
+    #[rustfmt::skip]
+    fn failures_are_classified() {
+        let sent = |code, message| classify_status(code, message, None);
+        let broken = |code, kind: ErrorKind| classify_status(code, "transport error", Some(&io::Error::from(kind)));
+        let arguments = |text: &str| classify(Error::InvalidArgs(text.to_owned()));
+        let table = [
+            (sent(3, "etcdserver: request is too large"),                  MISTAKE),
+            (sent(8, "grpc: received message larger than max"),            MISTAKE),
+            (sent(8, "etcdserver: mvcc: database space exceeded"),         MISTAKE),
+            (sent(7, "etcdserver: permission denied"),                     MISTAKE),
+            (sent(3, "etcdserver: authentication failed"),                 MISTAKE),
+            (sent(3, "etcdserver: user name is empty"),                    MISTAKE),
+            (arguments("HTTPS URLs are only supported with a feature"),    MISTAKE),
+            (arguments("empty endpoints"),                                 MISTAKE),
+            (sent(1, "context canceled"),                                  OUTAGE),
+            (sent(4, "context deadline exceeded"),                         OUTAGE),
+            (sent(8, "etcdserver: too many requests"),                     OUTAGE),
+            (sent(14, "etcdserver: no leader"),                            OUTAGE),
+            (broken(14, ErrorKind::ConnectionRefused),                     OUTAGE),
+            (broken(2, ErrorKind::ConnectionReset),                        OUTAGE),
+            (classify(Error::IoError(ErrorKind::BrokenPipe.into())),       OUTAGE),
+            (broken(14, ErrorKind::InvalidData),                           RETRYABLE),
+            (sent(16, "etcdserver: invalid auth token"),                   RETRYABLE),
+            (sent(3, OUTDATED_TOKEN),                                      RETRYABLE),
+            (sent(5, "etcdserver: requested lease not found"),             RETRYABLE),
+            (sent(12, "unknown service etcdserverpb.KV"),                  RETRYABLE),
+            (classify(Error::Internal("a reply was lost".to_owned())),     RETRYABLE),
+            (classify(Error::LeaseKeepAliveError("not found".to_owned())), RETRYABLE),
+        ];
+        for (error, expected) in table {
+            assert_eq!((!error.is_permanent(), error.is_outage()), expected, "{error}");
+        }
     }
 }

@@ -61,7 +61,7 @@ impl Members {
     }
 
     /// Sends `request` to the members in turn, until it succeeds or fails permanently. If all
-    /// attempts fail, returns the last error.
+    /// attempts fail, returns the last error, but an outage only if all of them were one.
     ///
     /// Several copies of the request may take effect, in any order, even after this method returns.
     pub(crate) async fn send<T, F>(&self, request: impl Fn(Client) -> F) -> Result<T, StoreError>
@@ -96,6 +96,7 @@ impl Members {
                 }
                 Ok(Some(Err(error))) => match classify(error) {
                     error if error.is_permanent() => return Err(error),
+                    error if error.is_outage() && !last_error.is_outage() => {}
                     error => last_error = error,
                 },
                 Ok(None) => return Err(last_error),

@@ -338,7 +338,7 @@ impl LockStore for EtcdStore {
         };
         while let Some(reply) = events.message().await.map_err(classify)? {
             if reply.canceled() {
-                return Err(StoreError::new(format!(
+                return Err(StoreError::retryable(format!(
                     "etcd cancelled the watch on the lock's key: {}",
                     reply.cancel_reason()
                 )));

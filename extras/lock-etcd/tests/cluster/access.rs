@@ -80,12 +80,38 @@ async fn tls_verifies_server_certificate() {
             Some(ConnectOptions::new().with_tls(tls)),
         )
     };
-    assert_says(&connect(&Authority::new()).await.unwrap_err(), "certificate");
+    let untrusted = connect(&Authority::new()).await.unwrap_err();
+    assert_says(&untrusted, "certificate");
+    assert!(!untrusted.is_outage());
     manager(connect(&authority).await.unwrap())
         .lock("a")
         .run(async {})
         .await
         .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_client_certificate_is_no_outage() {
+    let (authority, folder, port) = (Authority::new(), tempfile::tempdir().unwrap(), unused_port());
+    let identity = authority.identity(&["localhost"]);
+    let option = |name: &str, pem: &str| {
+        std::fs::write(folder.path().join(name), pem).unwrap();
+        format!("--{name}-file={}", folder.path().join(name).display())
+    };
+    let _cluster = EtcdCluster::start(
+        1,
+        &[
+            &option("cert", &identity.certificate),
+            &option("key", &identity.key),
+            &option("trusted-ca", authority.pem()),
+            &format!("--listen-client-urls=https://127.0.0.1:{port},CLIENT_URL"),
+        ],
+    );
+    let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(authority.pem()));
+    let options = ConnectOptions::new().with_tls(tls);
+    let connect = EtcdStore::connect([format!("https://localhost:{port}")], Some(options));
+    let error = connect.await.unwrap_err();
+    assert!(!error.is_outage(), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,5 +149,7 @@ async fn connect_fails_with_invalid_endpoints() {
     let [one, other] = clusters.each_ref().map(|cluster| cluster.endpoints().remove(0));
     assert_says(&connect(&[&one, "http://a b"]).await, "write `http://host:2379`");
     assert_says(&connect(&[&one, &other]).await, "different etcd clusters");
-    assert_says(&connect(&[&closed]).await, "refused");
+    let refused = connect(&[&closed]).await;
+    assert_says(&refused, "refused");
+    assert!(refused.is_outage());
 }
