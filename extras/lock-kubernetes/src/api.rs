@@ -2,6 +2,8 @@
 //!
 //! `kube::Api` is not used, because it drops the `Date` header and unknown fields.
 
+use std::error::Error;
+use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::{AsyncBufReadExt, Stream, StreamExt, TryStreamExt};
@@ -130,14 +132,14 @@ impl Api {
             ("resourceVersion", "0"),
         ])?;
         let response = self.client.send(request).await;
-        let (head, body) = response.map_err(|error| self.unreachable(&error))?.into_parts();
+        let (head, body) = response.map_err(|error| self.no_response(&error))?.into_parts();
         if !head.status.is_success() {
             return Err(self.error(Verb::Watch, head.status.as_u16(), &self.read_json(body).await?));
         }
         self.access().record_allowed(Verb::Watch);
         Ok(body.into_async_read().lines().map(|line| {
-            let line = line.map_err(|error| self.unreachable(&error))?;
-            let mut event: Value = serde_json::from_str(&line).map_err(StoreError::new)?;
+            let line = line.map_err(|error| self.no_response(&error))?;
+            let mut event: Value = serde_json::from_str(&line).map_err(StoreError::retryable)?;
             let object = event.get_mut("object").map(Value::take).unwrap_or_default();
             if event["type"] == "ERROR" {
                 let code = object["code"].as_u64().and_then(|code| code.try_into().ok());
@@ -182,7 +184,7 @@ impl Api {
     }
 
     async fn read_json(&self, body: Body) -> Result<Value, StoreError> {
-        let bytes = body.try_concat().await.map_err(|error| self.unreachable(&error))?;
+        let bytes = body.try_concat().await.map_err(|error| self.no_response(&error))?;
         // A proxy's error page is not JSON. The status code then tells what has happened.
         Ok(serde_json::from_slice(&bytes).unwrap_or_default())
     }
@@ -190,7 +192,7 @@ impl Api {
     /// Sends `request`. Any error status becomes an `Err`, except a conflict or a missing Lease.
     async fn send(&self, verb: Verb, request: Request<Vec<u8>>) -> Result<Response, StoreError> {
         let response = self.pool.send(request).await;
-        let (head, body) = response.map_err(|error| self.unreachable(&error))?.into_parts();
+        let (head, body) = response.map_err(|error| self.no_response(&error))?.into_parts();
         let date = head.headers.get(DATE).and_then(|date| date.to_str().ok());
         let response = Response {
             status: head.status,
@@ -204,15 +206,22 @@ impl Api {
         Ok(response)
     }
 
-    fn unreachable(&self, error: &(dyn std::error::Error + 'static)) -> StoreError {
+    fn no_response(&self, error: &io::Error) -> StoreError {
         self.access().record_outage();
-        let cause = std::iter::successors(Some(error), |error| error.source())
-            .last()
-            .unwrap_or(error);
-        StoreError::new(format!(
+        let cause = causes(error).last().unwrap_or(error);
+        let reason = format!(
             "a request to the Kubernetes API server failed ({cause}); if this persists, check the client \
              configuration and network policies"
-        ))
+        );
+        // rustls reports a certificate that either side has rejected as invalid data. The others
+        // are about a token file or a credential plugin.
+        let mistakes = [ErrorKind::InvalidData, ErrorKind::NotFound, ErrorKind::PermissionDenied];
+        let mut io_errors = causes(error).filter_map(|cause| cause.downcast_ref::<io::Error>());
+        if io_errors.any(|error| mistakes.contains(&error.kind())) {
+            StoreError::retryable(reason)
+        } else {
+            StoreError::new(reason)
+        }
     }
 
     /// Converts an error response (`Status`) to a `StoreError` with advice.
@@ -237,16 +246,16 @@ impl Api {
             }
             (400 | 403 | 422, _) if message.is_empty() => "check the client's URL and proxy settings".to_owned(),
             (400 | 403 | 422, _) => "check the namespace's quotas and admission policies".to_owned(),
-            _ => {
-                if code >= 500 {
-                    self.access().record_outage();
-                }
+            (429, _) => return StoreError::new(problem),
+            (500.., _) => {
+                self.access().record_outage();
                 return StoreError::new(problem);
             }
+            _ => return StoreError::retryable(problem),
         };
         let reason = format!("{problem}; {advice}");
         if (code == 401 || denied_user.is_some()) && self.access().record_denied(verb) {
-            StoreError::new(reason)
+            StoreError::retryable(reason)
         } else {
             StoreError::permanent(reason)
         }
@@ -282,7 +291,7 @@ impl Response {
 
     fn dated<T>(self, read: impl FnOnce(Value) -> Result<T, StoreError>) -> Result<Dated<T>, StoreError> {
         let now = self.date.ok_or_else(|| {
-            StoreError::new(
+            StoreError::retryable(
                 "the Kubernetes API response has no `Date` header, so Lease expiry cannot be checked; configure your \
                  proxy to forward the header",
             )
@@ -296,6 +305,78 @@ impl Response {
 
 fn parse(object: Value) -> Result<Lease, StoreError> {
     Lease::from_json(object).ok_or_else(|| {
-        StoreError::new("the response is not a Lease; check that the client's URL leads to a Kubernetes API server")
+        StoreError::retryable(
+            "the response is not a Lease; check that the client's URL leads to a Kubernetes API server",
+        )
     })
+}
+
+/// Returns `error` and its causes. `io::Error::source` skips the error that it wraps.
+fn causes(error: &io::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(Some(error as &(dyn Error + 'static)), |&error| {
+        match error.downcast_ref::<io::Error>() {
+            Some(error) => Some(error.get_ref()?),
+            None => error.source(),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a retry may help, and whether the API server is away.
+    type Answers = (bool, bool);
+    const MISTAKE: Answers = (false, false);
+    const RETRYABLE: Answers = (true, false);
+    const OUTAGE: Answers = (true, true);
+
+    fn api(namespace: &str) -> Api {
+        let config = kube::Config::new("http://127.0.0.1".parse().unwrap());
+        let client = Client::new(kube::Client::try_from(config).unwrap(), kube::Client::send);
+        Api::new(client, namespace.to_owned())
+    }
+
+    #[tokio::test]
+    #[rustfmt::skip]
+    async fn failures_are_classified() {
+        let denied = json!({ "message": "User \"shop\" cannot get resource" });
+        let terminating = json!({ "details": { "causes": [{ "reason": "NamespaceTerminating" }] } });
+        let no_namespace = json!({ "details": { "kind": "namespaces" } });
+        let policy = json!({ "message": "denied by a policy" });
+        let status = |code, body: &Value| api("shop").error(Verb::Get, code, body);
+        let after_success = |code, body: &Value| {
+            let api = api("shop");
+            api.access().record_allowed(Verb::Get);
+            api.error(Verb::Get, code, body)
+        };
+        let broken = |kind: ErrorKind| api("shop").no_response(&io::Error::other(io::Error::from(kind)));
+        let undated = Response { status: StatusCode::OK, body: Value::Null, date: None };
+        let table = [
+            (api("Shop").path().unwrap_err(),       MISTAKE),
+            (status(401, &Value::Null),             MISTAKE),
+            (status(403, &denied),                  MISTAKE),
+            (status(403, &terminating),             MISTAKE),
+            (status(404, &no_namespace),            MISTAKE),
+            (status(400, &Value::Null),             MISTAKE),
+            (status(422, &policy),                  MISTAKE),
+            (after_success(401, &Value::Null),      RETRYABLE),
+            (after_success(403, &denied),           RETRYABLE),
+            (status(302, &Value::Null),             RETRYABLE),
+            (status(404, &Value::Null),             RETRYABLE),
+            (undated.dated(Ok).err().unwrap(),      RETRYABLE),
+            (parse(Value::Null).err().unwrap(),     RETRYABLE),
+            (crate::store::contended(),             RETRYABLE),
+            (broken(ErrorKind::InvalidData),        RETRYABLE),
+            (broken(ErrorKind::NotFound),           RETRYABLE),
+            (broken(ErrorKind::PermissionDenied),   RETRYABLE),
+            (broken(ErrorKind::ConnectionRefused),  OUTAGE),
+            (status(429, &Value::Null),             OUTAGE),
+            (status(500, &Value::Null),             OUTAGE),
+            (status(503, &Value::Null),             OUTAGE),
+        ];
+        for (error, expected) in table {
+            assert_eq!((!error.is_permanent(), error.is_outage()), expected, "{error}");
+        }
+    }
 }

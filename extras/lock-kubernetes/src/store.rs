@@ -182,7 +182,7 @@ impl LockStore for LeaseStore {
                 }
             }
             let fence = written.fence().ok_or_else(|| {
-                StoreError::new(
+                StoreError::retryable(
                     "cannot derive a fencing token from the Lease: its `resourceVersion` is not a valid number, or its \
                      `distributed-lock/epoch` annotation is too large",
                 )
@@ -272,8 +272,8 @@ impl Drop for State {
     }
 }
 
-fn contended() -> StoreError {
-    StoreError::new(format!(
+pub(crate) fn contended() -> StoreError {
+    StoreError::retryable(format!(
         "all {MAX_ATTEMPTS} attempts to update the Lease conflicted with other writers; too many processes are \
          competing for this lock"
     ))

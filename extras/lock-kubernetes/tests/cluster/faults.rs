@@ -73,13 +73,25 @@ async fn denial_is_temporary_after_earlier_success_or_outage() {
     })
     .await;
     proxy.refuse(true);
-    was_down.inspect("my-controller").await.unwrap_err();
+    assert!(was_down.inspect("my-controller").await.unwrap_err().is_outage());
     proxy.refuse(false);
     for (store, is_permanent) in [(was_down, false), (is_new, true), (has_worked, false)] {
         let error = store.inspect("my-controller").await.unwrap_err();
         assert!(error.to_string().contains("is forbidden"), "{error}");
-        assert_eq!(error.is_permanent(), is_permanent);
+        assert_eq!((error.is_permanent(), error.is_outage()), (is_permanent, false));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn untrusted_certificate_is_no_outage() {
+    let server = Namespace::new().server;
+    let config = kube::Config::new(format!("https://127.0.0.1:{}", server.port()).parse().unwrap());
+    let store = LeaseStore::new(kube::Client::try_from(config).unwrap(), kube::Client::send, "shop");
+    let error = store.inspect("a").await.unwrap_err();
+    assert!(
+        error.to_string().contains("certificate") && !error.is_outage(),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
