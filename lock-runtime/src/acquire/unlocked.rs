@@ -27,9 +27,9 @@ pub(crate) struct Unlocked {
 }
 
 impl Unlocked {
-    /// Returns how long the call has waited for an outage of this manager's backend.
-    pub(crate) fn outage_of(&self, context: &Arc<ManagerContext>) -> Duration {
-        if Arc::ptr_eq(self.acquirer.context(), context) {
+    /// Returns how long the call has waited for an outage of this manager's server.
+    pub(crate) fn outage_of(&self, context: &ManagerContext) -> Duration {
+        if self.acquirer.context().server == context.server {
             self.outage
         } else {
             Duration::ZERO

@@ -1,6 +1,7 @@
 //! Creates a backend from its URL.
 
 use std::borrow::Cow;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use url::Url;
@@ -25,6 +26,21 @@ pub(crate) enum BackendAddress {
     Store(StoreAddress),
     #[cfg(feature = "__sqlx")]
     SqlxPool(PoolAddress),
+}
+
+impl BackendAddress {
+    /// Returns a number that managers with the same address share, and that reveals no password.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        match self {
+            Self::Url(url) => url.hash(&mut hasher),
+            Self::Redlock(urls) => urls.hash(&mut hasher),
+            Self::Store(address) => Arc::as_ptr(&address.store).cast::<()>().hash(&mut hasher),
+            #[cfg(feature = "__sqlx")]
+            Self::SqlxPool(PoolAddress(url, _)) => url.hash(&mut hasher),
+        }
+        hasher.finish()
+    }
 }
 
 /// An application's `LockStore`, and the function that creates its backend.

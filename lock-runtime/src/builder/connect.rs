@@ -78,6 +78,7 @@ impl LockManagerBuilder {
         if matches!(address, url::BackendAddress::Store(_)) {
             context.bind_to_process();
         }
+        context.server = address.fingerprint();
         context.default_ttl = self.settings.default_ttl;
         context.default_wait = self.default_wait;
         context.redact_keys = self.redact_keys;

@@ -283,6 +283,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn second_manager_of_one_server_makes_only_its_two_attempts() {
+        static OPTIONAL: CallOptions = CallOptions::fail().run_when_unavailable();
+        let mut call = Call::new();
+        for _ in 0..2 {
+            let attribute = call.attribute(&OPTIONAL);
+            attribute.key(Key::from("key"));
+            attribute.manager(&LockManager(MockBackend::default().manager().1));
+        }
+        let began = Instant::now();
+        assert!(call.run(pin!(async {})).await.is_some());
+        assert_eq!(began.elapsed(), ms(6_000 + 2_200));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn call_awaits_release_unless_lease_has_expired() {
         for (ttl, waited) in [(Duration::from_secs(60), 1_300), (ms(500), 493)] {
             let (_, manager) = MockBackend::default()

@@ -37,6 +37,8 @@ const MAX_LOGGED_TIES: usize = 100;
 pub(crate) struct ManagerContext {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) capabilities: Capabilities,
+    /// The fingerprint of the backend's address.
+    pub(crate) server: u64,
     /// The prefix of every key.
     pub(crate) namespace: String,
     /// The label that shows operators who holds a lock. It is stored with every owner token.
@@ -75,6 +77,7 @@ impl ManagerContext {
     pub(crate) fn new(backend: Arc<dyn Backend>, namespace: String, owner: &str) -> Self {
         let capabilities = Arc::clone(&backend).capabilities(&namespace);
         Self {
+            server: 0,
             redact_keys: false,
             hand_off: true,
             wait_for_release: false,

@@ -110,11 +110,8 @@ impl AcquireCall<'_> {
         let now = self.limits.started;
         self.acquirer.probe_if_due(now, now);
         let rejection = outages.rejection(now);
-        let waited_above = self.options.outage_above;
-        let shares_outage = !waited_above.is_zero() && outages.is_away(self.keys.all(), now);
-        if shares_outage {
-            self.limits.shorten_outage(waited_above);
-        }
+        // Another manager's failures are no evidence, because they may be due to its own login.
+        let shares_outage = !self.options.outage_above.is_zero() && outages.is_away(self.keys.all(), now);
         match self.options.on_unavailable {
             OnUnavailable::Fail if self.options.wait.backend.is_some() => None,
             OnUnavailable::Fail => Some(Err(rejection?.into_lock_error(self.keys.first()))),

@@ -180,6 +180,9 @@ impl<'a> AcquireCall<'a> {
 
     /// Takes steps until the call ends.
     pub(super) async fn run(&mut self) -> Result<Acquisition, LockError> {
+        if !self.options.outage_above.is_zero() {
+            self.limits.shorten_outage(self.options.outage_above);
+        }
         if self.acquirer.context().outages.has_failures()
             && let Some(ended) = self.end_without_request()
         {
