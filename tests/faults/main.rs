@@ -12,6 +12,7 @@
 
 mod batching;
 mod cancellation;
+mod certificate_renewal;
 mod connect;
 mod connect_lazy;
 mod credentials;

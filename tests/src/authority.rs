@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::SystemTime;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
@@ -52,8 +53,20 @@ impl Authority {
     /// Issues a certificate for these names and addresses.
     pub fn identity(&self, names: &[&str]) -> Identity {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        self.issue(&CertificateParams::new(names).unwrap())
+    }
+
+    /// Issues a certificate for this user, which expires at `end`.
+    pub fn client_until(&self, user: &str, end: SystemTime) -> Identity {
+        let mut client = CertificateParams::new(Vec::new()).unwrap();
+        client.distinguished_name.push(DnType::CommonName, user);
+        client.not_after = end.into();
+        self.issue(&client)
+    }
+
+    fn issue(&self, parameters: &CertificateParams) -> Identity {
         let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::new(names).unwrap().signed_by(&key, &self.issuer);
+        let certificate = parameters.signed_by(&key, &self.issuer);
         Identity {
             certificate: certificate.unwrap().pem(),
             key: key.serialize_pem(),
@@ -68,14 +81,22 @@ impl Authority {
 
     /// Like [`Authority::server_for_known_clients`], with additional directives.
     pub fn server_with(&self, configure: impl FnOnce(&mut Config)) -> RedisServer {
-        let identity = self.identity(&["127.0.0.1", "localhost"]);
-        let certificate = self.file("server.pem", &identity.certificate);
-        let key = self.file("server.key", &identity.key);
-        let authority = self.file("ca.pem", &self.pem);
+        let [certificate, key, authority] = self.server_files();
         RedisServer::start_with(|config| {
             config.tls_for_known_clients(&certificate, &key, &authority);
             configure(config);
         })
+    }
+
+    /// Returns the files of a server for 127.0.0.1 and localhost: its certificate, its key, and this
+    /// authority's certificate.
+    pub fn server_files(&self) -> [PathBuf; 3] {
+        let identity = self.identity(&["127.0.0.1", "localhost"]);
+        [
+            self.file("server.pem", &identity.certificate),
+            self.file("server.key", &identity.key),
+            self.file("ca.pem", &self.pem),
+        ]
     }
 
     fn file(&self, name: &str, content: &str) -> PathBuf {

@@ -34,6 +34,8 @@ pub(crate) struct Connection {
 impl Connection {
     /// Checks the server each time, because the address may lead to another one after a failover.
     pub(crate) async fn open(options: &MySqlConnectOptions) -> Result<Self, StoreError> {
+        // Since 0.9.1, sqlx keeps the certificates that it has read, until a TLS option is set.
+        let options = &options.clone().ssl_mode(options.get_ssl_mode());
         let mut inner = options.connect().await.map_err(|error| explain_login(error, options))?;
         let mut variables = HashMap::new();
         for row in inner.fetch_all(SET_UP).await.map_err(explain)? {

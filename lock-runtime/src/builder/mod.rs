@@ -227,7 +227,7 @@ impl LockManagerBuilder {
     /// use lock_runtime::{LockManager, Tls};
     ///
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-    /// let tls = Tls::new().ca(std::fs::read("ca.pem")?);
+    /// let tls = Tls::new().ca_file("/etc/tls/ca.crt");
     /// let locks = LockManager::builder().url("rediss://cache").tls(tls).connect().await?;
     /// # Ok(())
     /// # }

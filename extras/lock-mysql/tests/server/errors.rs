@@ -1,13 +1,14 @@
 //! Each mistake gets an error with its cure, and without the password.
 
 use std::fs;
+use std::time::Duration;
 
 use lock_mysql::{MySqlStore, SCHEMA};
 use lock_runtime::store::{LockStore, StoreError};
-use lock_tests::Authority;
 use lock_tests::mysql::MySqlServer;
 use lock_tests::server::unused_port;
 use lock_tests::traces::Traces;
+use lock_tests::{Authority, eventually};
 
 use crate::{TTL, connect, sql};
 
@@ -165,7 +166,7 @@ async fn tls_needs_a_trusted_certificate() {
         fs::write(&path, pem).unwrap();
         format!("{name}={}", path.display())
     };
-    let server = MySqlServer::start_with(&[
+    let mut server = MySqlServer::start_with(&[
         &option("--ssl-cert", &identity.certificate),
         &option("--ssl-key", &identity.key),
         "--require-secure-transport",
@@ -179,6 +180,14 @@ async fn tls_needs_a_trusted_certificate() {
             .is_outage()
     );
     let store = connect(&format!("{url}&{}", option("ssl-ca", authority.pem()))).await;
+    // Each connection reads the file again.
+    option("ssl-ca", Authority::new().pem());
+    server.restart();
+    eventually("the certificate is rejected", Duration::from_secs(20), async || {
+        !store.try_acquire("key", "token", TTL).await.unwrap_err().is_outage()
+    })
+    .await;
+    option("ssl-ca", authority.pem());
     assert!(store.try_acquire("key", "token", TTL).await.unwrap().is_some());
 }
 

@@ -1,7 +1,7 @@
 //! Decides from the connection parameters whether to use TLS, and what to verify. The rules are
 //! those of "SSL Support" in libpq's manual, with the exceptions that `guide::postgres` lists.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -18,7 +18,8 @@ use super::password_file::is_accessible;
 use crate::backend::invalid;
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::libpq::{SharedConfig, Verify};
-use crate::backend::net::tls::{NO_PROVIDER, Tls};
+use crate::backend::net::tls::reloading::Reloading;
+use crate::backend::net::tls::{NO_PROVIDER, Pem, Tls};
 use crate::error::LockError;
 
 /// The values of `sslmode`, from the weakest to the strongest.
@@ -109,10 +110,11 @@ impl<'a> TlsSettings<'a> {
 }
 
 /// The TLS configuration that all TCP hosts of a URL share.
+#[derive(Clone)]
 pub(super) struct SharedEncryption {
     mode: Mode,
     /// `None` if `mode` is `Disable`.
-    config: Option<SharedConfig>,
+    config: Option<Arc<Reloading<SharedConfig>>>,
     /// The parameter `sslsni`.
     sends_host_name: bool,
 }
@@ -167,7 +169,9 @@ impl SharedEncryption {
                  connect without a revocation check, move or rename the file";
             return Err(invalid("environment", problem));
         }
-        let config = SharedConfig::new(&tls, verify, &settings.versions, &provider).map_err(|error| match error {
+        let versions = settings.versions.clone();
+        let build = move |tls: &Tls| SharedConfig::new(tls, verify, &versions, &provider);
+        let config = Reloading::new(tls, build).map_err(|error| match error {
             LockError::InvalidOption { reason, .. } if builder.is_none() => {
                 invalid("query", with_parameter_names(&reason))
             }
@@ -185,36 +189,31 @@ impl SharedEncryption {
     }
 
     pub(super) fn for_host(&self, host: &str) -> Encryption {
-        let client = self.config.as_ref().map(|shared| {
-            let (mut config, name) = shared.for_host(host);
-            config.enable_sni &= self.sends_host_name;
-            (MakeRustlsConnect::new(config), name.to_owned())
-        });
         Encryption {
-            mode: self.mode,
-            client,
+            shared: self.clone(),
+            host: host.to_owned(),
         }
     }
 }
 
 #[derive(Clone)]
 pub(super) struct Encryption {
-    mode: Mode,
-    /// The client, and the server name to pass to it. `None` if `mode` is `Disable`.
-    client: Option<(MakeRustlsConnect, String)>,
+    shared: SharedEncryption,
+    /// The name in the server's certificate.
+    host: String,
 }
 
 impl Encryption {
     /// No TLS. As in libpq, Unix sockets always use this, whatever `sslmode` says.
     pub(super) const OFF: Self = Self {
-        mode: Mode::Disable,
-        client: None,
+        shared: SharedEncryption::OFF,
+        host: String::new(),
     };
 
     /// Returns the TLS mode for the first login attempt, and the mode to fall back to, if any, when
     /// that attempt is rejected.
     pub(super) fn attempts(&self) -> (SslMode, Option<SslMode>) {
-        match self.mode {
+        match self.shared.mode {
             Mode::Disable => (SslMode::Disable, None),
             Mode::Allow => (SslMode::Disable, Some(SslMode::Require)),
             Mode::Prefer => (SslMode::Prefer, Some(SslMode::Disable)),
@@ -227,11 +226,15 @@ impl Encryption {
         &self,
         stream: Box<dyn Stream>,
     ) -> impl Future<Output = io::Result<impl TlsStream + Send + Unpin + use<>>> + Send + use<> {
-        let started = self.client.clone().map(|(mut client, name)| {
-            let Ok(connector) = MakeTlsConnect::<Box<dyn Stream>>::make_tls_connect(&mut client, &name);
-            connector.connect(stream)
-        });
-        async { started.ok_or(io::ErrorKind::Unsupported)?.await }
+        let Self { shared, host } = self.clone();
+        async move {
+            let current = shared.config.ok_or(io::ErrorKind::Unsupported)?.current().await;
+            let (mut config, name) = current.for_host(&host);
+            config.enable_sni &= shared.sends_host_name;
+            let mut client = MakeRustlsConnect::new(config);
+            let Ok(connector) = MakeTlsConnect::<Box<dyn Stream>>::make_tls_connect(&mut client, name);
+            connector.connect(stream).await
+        }
     }
 }
 
@@ -326,19 +329,19 @@ fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVer
     Ok(versions)
 }
 
-/// Returns the root certificates to trust, as PEM, or `None` if no custom ones are configured.
-fn root_certificates(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<Vec<u8>>, LockError> {
+/// Returns the root certificates to trust, or `None` if no custom ones are configured.
+fn root_certificates(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<Pem>, LockError> {
     match builder {
         // With `.tls(…)`, only the URL may override the root certificates. `PGSSLROOTCERT` and the
         // service file must not change whom the application trusts.
         Some(tls) if parameters.source("sslrootcert") != Some(Source::Url) => Ok(tls.ca.clone()),
         _ if parameters.get("sslrootcert") == Some("system") => Ok(builder.and_then(|tls| tls.ca.clone())),
-        _ => read(parameters, "sslrootcert", "root.crt"),
+        _ => source(parameters, "sslrootcert", "root.crt"),
     }
 }
 
-/// The client's certificate and private key, as PEM.
-type Identity = (Vec<u8>, Vec<u8>);
+/// The client's certificate and private key.
+type Identity = (Pem, Pem);
 
 fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<Identity>, LockError> {
     if let Some(client) = builder.and_then(|tls| tls.client.clone())
@@ -349,7 +352,7 @@ fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<
     if parameters.get("sslcertmode") == Some("disable") {
         return Ok(None);
     }
-    let Some(certificate) = read(parameters, "sslcert", "postgresql.crt")? else {
+    let Some(certificate) = source(parameters, "sslcert", "postgresql.crt")? else {
         return match parameters.get("sslkey") {
             Some(_) => Err(parameters.invalid(
                 "sslkey",
@@ -358,7 +361,7 @@ fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<
             None => Ok(None),
         };
     };
-    let key = read(parameters, "sslkey", "postgresql.key")?;
+    let key = source(parameters, "sslkey", "postgresql.key")?;
     let problem = "has no private key; add `sslkey=FILE`";
     let key = key.ok_or_else(|| match parameters.get("sslcert") {
         Some(_) => parameters.invalid("sslcert", &format!("is set, but the client certificate {problem}")),
@@ -377,21 +380,28 @@ fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<
     Ok(Some((certificate, key)))
 }
 
-/// Reads the file given by the parameter `name`, or else `~/.postgresql/<default>` if that exists.
-/// Unlike libpq, this fails if the parameter's file is missing, because a typo must not turn
-/// verification off.
-fn read(parameters: &Parameters, name: &str, default: &str) -> Result<Option<Vec<u8>>, LockError> {
+/// Returns the file given by the parameter `name`, or else `~/.postgresql/<default>` if that
+/// exists. Unlike libpq, this fails if the parameter's file is missing, because a typo must not
+/// turn verification off.
+fn source(parameters: &Parameters, name: &str, default: &str) -> Result<Option<Pem>, LockError> {
     // Accept PEM text in place of a path, as sqlx does. If it were treated as a path, the error
     // below could leak a private key.
     if let Some(pem) = parameters.get(name).filter(|value| value.contains("-----BEGIN")) {
-        return Ok(Some(pem.into()));
+        return Ok(Some(Pem::Text(pem.into())));
     }
-    let unreadable = |path: &Path, error| {
+    let Some(path) = path(parameters, name, default) else {
+        return Ok(None);
+    };
+    let text = fs::read(&path).map_err(|error| {
         let problem = format!("cannot be loaded from `{}`: {error}", path.display());
         parameters.invalid(name, &problem)
-    };
-    let read = |path: PathBuf| fs::read(&path).map_err(|error| unreadable(&path, error));
-    path(parameters, name, default).map(read).transpose()
+    })?;
+    // A pipe can be read only once.
+    Ok(Some(if path.is_file() {
+        Pem::file(path)
+    } else {
+        Pem::Text(text)
+    }))
 }
 
 fn path(parameters: &Parameters, name: &str, default: &str) -> Option<PathBuf> {

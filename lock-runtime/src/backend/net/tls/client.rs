@@ -18,7 +18,8 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
-use super::Tls;
+use super::reloading::Reloading;
+use super::{Pem, Tls};
 use crate::backend::net::stream::Stream;
 use crate::error::LockError;
 
@@ -27,7 +28,7 @@ pub(crate) const NO_PROVIDER: &str = "rustls has no crypto provider; enable the 
                                       of `lock-runtime`, or call `CryptoProvider::install_default` before connecting";
 
 #[derive(Clone)]
-pub(crate) struct TlsClient(TlsConnector);
+pub(crate) struct TlsClient(Arc<Reloading<ClientConfig>>);
 
 impl TlsClient {
     /// Creates a client with the certificates in `tls`, or with those of the operating system.
@@ -39,31 +40,8 @@ impl TlsClient {
     pub(crate) fn new(tls: Option<&Tls>) -> Result<Self, LockError> {
         let provider = crypto_provider()
             .ok_or_else(|| crate::backend::invalid("scheme", format!("the URL requires TLS, but {NO_PROVIDER}")))?;
-        let default = Tls::default();
-        let tls = tls.unwrap_or(&default);
-        let trusted = if tls.accepts_any_certificate {
-            warn_of_any_certificate();
-            None
-        } else {
-            Some(TrustedRoots::load(tls.ca.as_deref())?)
-        };
-        let verifier = Arc::new(Verifier {
-            trusted,
-            provider: Arc::clone(&provider),
-        });
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| invalid(format!("the rustls crypto provider does not support TLS 1.2 or 1.3 ({error}); install a provider with the default cipher suites")))?
-            .dangerous()
-            .with_custom_certificate_verifier(verifier);
-        let config = match &tls.client {
-            None => config.with_no_client_auth(),
-            Some((certificate, key)) => {
-                let (chain, key) = parse_identity(certificate, key)?;
-                config.with_client_auth_cert(chain, key).map_err(invalid_identity)?
-            }
-        };
-        Ok(Self(Arc::new(config).into()))
+        let tls = tls.cloned().unwrap_or_default();
+        Reloading::new(tls, move |tls| client_config(tls, &provider)).map(Self)
     }
 
     /// Performs the TLS handshake with `host` over `stream`.
@@ -77,7 +55,32 @@ impl TlsClient {
                 "the host is not a valid DNS name or IP address; use a host name from the server's certificate",
             )
         })?;
-        Ok(Box::new(self.0.connect(name, stream).await?))
+        let connector = TlsConnector::from(self.0.current().await);
+        Ok(Box::new(connector.connect(name, stream).await?))
+    }
+}
+
+fn client_config(tls: &Tls, provider: &Arc<CryptoProvider>) -> Result<ClientConfig, LockError> {
+    let trusted = if tls.accepts_any_certificate {
+        None
+    } else {
+        Some(TrustedRoots::load(tls.ca.as_ref())?)
+    };
+    let verifier = Arc::new(Verifier {
+        trusted,
+        provider: Arc::clone(provider),
+    });
+    let config = ClientConfig::builder_with_provider(Arc::clone(provider))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| invalid(format!("the rustls crypto provider does not support TLS 1.2 or 1.3 ({error}); install a provider with the default cipher suites")))?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    match &tls.client {
+        None => Ok(config.with_no_client_auth()),
+        Some((certificate, key)) => {
+            let (chain, key) = load_identity(certificate, key)?;
+            config.with_client_auth_cert(chain, key).map_err(invalid_identity)
+        }
     }
 }
 
@@ -232,11 +235,11 @@ pub(super) struct TrustedRoots {
 }
 
 impl TrustedRoots {
-    /// Loads the PEM text `ca`, or the authorities of the operating system if `ca` is `None`.
-    pub(super) fn load(ca: Option<&[u8]>) -> Result<Self, LockError> {
+    /// Loads `ca`, or the authorities of the operating system if `ca` is `None`.
+    pub(super) fn load(ca: Option<&Pem>) -> Result<Self, LockError> {
         let mut roots = RootCertStore::empty();
         let named = match ca {
-            Some(pem) => parse_certificates(pem, "CA certificate")?,
+            Some(pem) => load_certificates(pem, "CA certificate")?,
             None => Vec::new(),
         };
         for certificate in &named {
@@ -338,20 +341,14 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-pub(super) fn warn_of_any_certificate() {
-    tracing::warn!(
-        "TLS certificate verification is off, so an attacker on the network can read and modify all traffic to the \
-         lock server"
-    );
-}
-
-/// Parses the client's certificate chain and private key. As in libpq, the key may be PEM or DER.
-pub(super) fn parse_identity(
-    certificate: &[u8],
-    key: &[u8],
+/// Loads the client's certificate chain and private key. As in libpq, the key may be PEM or DER.
+pub(super) fn load_identity(
+    certificate: &Pem,
+    key: &Pem,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), LockError> {
+    let key = read(key, "client's private key")?;
     let is_encrypted = key.windows(9).any(|word| word == b"ENCRYPTED");
-    let parsed = PrivateKeyDer::from_pem_slice(key).or_else(|_| PrivateKeyDer::try_from(key.to_vec()));
+    let parsed = PrivateKeyDer::from_pem_slice(&key).or_else(|_| PrivateKeyDer::try_from(key));
     let key = parsed.map_err(|_| {
         if is_encrypted {
             invalid(
@@ -362,11 +359,23 @@ pub(super) fn parse_identity(
             invalid_pem("client's private key")
         }
     })?;
-    Ok((parse_certificates(certificate, "client's certificate")?, key))
+    Ok((load_certificates(certificate, "client's certificate")?, key))
 }
 
-fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, LockError> {
-    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+fn read(pem: &Pem, what: &str) -> Result<Vec<u8>, LockError> {
+    match pem {
+        Pem::Text(text) => Ok(text.clone()),
+        // The error below would put a private key into the log.
+        Pem::File(path) if path.to_string_lossy().contains("-----BEGIN") => Err(invalid(format!(
+            "the path of the {what} is PEM text; pass text to `Tls::ca` or `Tls::client`"
+        ))),
+        Pem::File(path) => std::fs::read(path)
+            .map_err(|error| invalid(format!("cannot read the {what} from `{}`: {error}", path.display()))),
+    }
+}
+
+fn load_certificates(pem: &Pem, what: &str) -> Result<Vec<CertificateDer<'static>>, LockError> {
+    match CertificateDer::pem_slice_iter(&read(pem, what)?).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err(invalid_pem(what)),
     }

@@ -22,8 +22,8 @@ use x509_cert::Certificate;
 use x509_cert::der::{Decode, Encode, EncodeValue};
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-use super::Tls;
-use super::client::{TrustedRoots, invalid, invalid_identity, parse_identity, warn_of_any_certificate};
+use super::client::{TrustedRoots, invalid, invalid_identity, load_identity};
+use super::{Pem, Tls};
 use crate::error::LockError;
 
 /// Which checks to run on the server's certificate. Even with `Nothing`, the handshake signature is
@@ -56,13 +56,12 @@ impl SharedConfig {
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, LockError> {
         if tls.accepts_any_certificate {
-            warn_of_any_certificate();
             verify = Verify::Nothing;
         }
         let roots = if verify == Verify::Nothing {
             None
         } else {
-            Some(Arc::new(TrustedRoots::load(tls.ca.as_deref())?))
+            Some(Arc::new(TrustedRoots::load(tls.ca.as_ref())?))
         };
         let verifier = Verifier {
             roots,
@@ -107,8 +106,8 @@ impl SharedConfig {
     }
 }
 
-fn identity(certificate: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, LockError> {
-    let (chain, key) = parse_identity(certificate, key)?;
+fn identity(certificate: &Pem, key: &Pem, provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, LockError> {
+    let (chain, key) = load_identity(certificate, key)?;
     let key = provider.key_provider.load_private_key(key).map_err(|error| {
         invalid(format!(
             "the crypto provider cannot use the client's private key ({error}); use RSA with 2048 to 4096 bits, or ECDSA with P-256 or P-384"

@@ -4,8 +4,11 @@
 mod client;
 #[cfg(feature = "postgres")]
 pub(crate) mod libpq;
+#[cfg(feature = "tls")]
+pub(crate) mod reloading;
 
 use std::fmt;
+use std::path::PathBuf;
 
 #[cfg(feature = "postgres")]
 pub(crate) use self::client::{NO_PROVIDER, crypto_provider};
@@ -16,17 +19,23 @@ use crate::backend::invalid;
 #[cfg(not(feature = "tls"))]
 use crate::error::LockError;
 
-/// TLS certificates for [`LockManagerBuilder::tls`](crate::LockManagerBuilder::tls), as PEM text.
+/// TLS certificates for [`LockManagerBuilder::tls`](crate::LockManagerBuilder::tls), as PEM files
+/// or PEM text.
 ///
-/// Without [`ca`](Self::ca), the client trusts the certificate authorities of the operating system.
-/// It checks the server's certificate and host name, unless
+/// Without [`ca_file`](Self::ca_file) or [`ca`](Self::ca), the client trusts the certificate
+/// authorities of the operating system. It checks the server's certificate and host name, unless
 /// [`danger_accept_any_certificate`](Self::danger_accept_any_certificate) turns that off.
+///
+/// Files are read for each new connection, so they can be renewed while the service runs. If they
+/// cannot be used just then, the manager logs a warning, and uses the last ones that were good. If
+/// they cannot be used at the start, `connect` fails with
+/// [`LockError::InvalidOption`](crate::LockError::InvalidOption).
 ///
 /// ```
 /// use lock_runtime::{LockManager, Tls};
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// let tls = Tls::new().ca(std::fs::read("ca.pem")?);
+/// let tls = Tls::new().ca_file("/etc/tls/ca.crt");
 /// let locks = LockManager::builder().url("rediss://cache").tls(tls).connect().await?;
 /// # Ok(())
 /// # }
@@ -34,10 +43,25 @@ use crate::error::LockError;
 #[derive(Clone, Default)]
 #[must_use = "these settings have no effect until you pass them to `LockManagerBuilder::tls`"]
 pub struct Tls {
-    pub(crate) ca: Option<Vec<u8>>,
+    pub(crate) ca: Option<Pem>,
     /// The client's certificate and private key.
-    pub(crate) client: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) client: Option<(Pem, Pem)>,
     pub(crate) accepts_any_certificate: bool,
+}
+
+/// Where certificates or a private key come from.
+#[derive(Clone)]
+#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only the TLS client reads it"))]
+pub(crate) enum Pem {
+    Text(Vec<u8>),
+    File(PathBuf),
+}
+
+impl Pem {
+    /// Resolves a relative path now, because the process may change its directory later.
+    pub(crate) fn file(path: PathBuf) -> Self {
+        Self::File(std::path::absolute(&path).unwrap_or(path))
+    }
 }
 
 impl Tls {
@@ -59,7 +83,17 @@ impl Tls {
     /// # }
     /// ```
     pub fn ca(mut self, certificates: impl Into<Vec<u8>>) -> Self {
-        self.ca = Some(certificates.into());
+        self.ca = Some(Pem::Text(certificates.into()));
+        self
+    }
+
+    /// Like [`ca`](Self::ca), with a file that is read for each new connection.
+    ///
+    /// ```
+    /// let tls = lock_runtime::Tls::new().ca_file("/etc/tls/ca.crt");
+    /// ```
+    pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.ca = Some(Pem::file(path.into()));
         self
     }
 
@@ -75,7 +109,18 @@ impl Tls {
     /// # }
     /// ```
     pub fn client(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        self.client = Some((certificate.into(), key.into()));
+        self.client = Some((Pem::Text(certificate.into()), Pem::Text(key.into())));
+        self
+    }
+
+    /// Like [`client`](Self::client), with files that are read for each new connection. Use this
+    /// for a certificate that is renewed, for example by cert-manager.
+    ///
+    /// ```
+    /// let tls = lock_runtime::Tls::new().client_files("/etc/tls/tls.crt", "/etc/tls/tls.key");
+    /// ```
+    pub fn client_files(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.client = Some((Pem::file(certificate.into()), Pem::file(key.into())));
         self
     }
 

@@ -1,0 +1,82 @@
+//! [`Reloading`]: a TLS configuration that follows the files it is made from.
+
+use std::sync::Arc;
+
+use tokio::task::spawn_blocking;
+
+use super::{Pem, Tls};
+use crate::background::clock::Clock;
+use crate::background::log_throttle::LogThrottle;
+use crate::error::LockError;
+use crate::sync::Mutex;
+
+/// The variables with which rustls-native-certs replaces the authorities of the system.
+const ROOT_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
+
+type Build<T> = dyn Fn(&Tls) -> Result<T, LockError> + Send + Sync;
+
+/// Builds a configuration anew for each connection, if any of its certificates or keys is a file.
+pub(crate) struct Reloading<T> {
+    tls: Tls,
+    build: Box<Build<T>>,
+    last_good: Mutex<Arc<T>>,
+    warnings: Mutex<LogThrottle>,
+}
+
+impl<T: Send + Sync + 'static> Reloading<T> {
+    /// Fails if the first configuration cannot be built.
+    pub(crate) fn new(
+        tls: Tls,
+        build: impl Fn(&Tls) -> Result<T, LockError> + Send + Sync + 'static,
+    ) -> Result<Arc<Self>, LockError> {
+        let first = build(&tls)?;
+        if tls.accepts_any_certificate {
+            tracing::warn!(
+                "TLS certificate verification is off, so an attacker on the network can read and modify all traffic \
+                 to the lock server"
+            );
+        }
+        Ok(Arc::new(Self {
+            tls,
+            build: Box::new(build),
+            last_good: Mutex::new(Arc::new(first)),
+            warnings: Mutex::default(),
+        }))
+    }
+
+    /// Returns the configuration for a new connection.
+    pub(crate) async fn current(self: &Arc<Self>) -> Arc<T> {
+        if self.has_files() {
+            // On another thread, because this one renews leases.
+            let shared = Arc::clone(self);
+            // This fails only if the runtime is shutting down.
+            drop(spawn_blocking(move || shared.reload()).await);
+        }
+        Arc::clone(&self.last_good.lock())
+    }
+
+    fn has_files(&self) -> bool {
+        let is_file = |pem: &Pem| matches!(pem, Pem::File(_));
+        let has_root_file = match &self.tls.ca {
+            Some(ca) => is_file(ca),
+            None => ROOT_VARIABLES.iter().any(|name| std::env::var_os(name).is_some()),
+        };
+        let client = self.tls.client.as_ref();
+        has_root_file || client.is_some_and(|(certificate, key)| is_file(certificate) || is_file(key))
+    }
+
+    fn reload(&self) {
+        match (self.build)(&self.tls) {
+            Ok(config) => *self.last_good.lock() = Arc::new(config),
+            Err(error) => {
+                if self.warnings.lock().is_due(Clock::Real.now()) {
+                    tracing::warn!(
+                        %error,
+                        "the TLS files cannot be used, so this connection uses the last ones that were good; unless \
+                         they are being renewed just now, correct them before those expire"
+                    );
+                }
+            }
+        }
+    }
+}
