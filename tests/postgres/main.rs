@@ -24,6 +24,7 @@ mod outages;
 mod prepared_jobs;
 mod privileges;
 mod schema;
+mod schema_repair;
 mod sessions;
 mod statement_proxy;
 mod stray_replies;

@@ -13,9 +13,10 @@ use super::connection::{Connection, OPEN_TIMEOUT};
 use super::error::no_reply;
 use super::hosts::Hosts;
 use super::lock_requests::Request;
+use super::schema::{CURRENT, Installed};
 use super::statements::Batch;
 use super::subscriptions::Subscriptions;
-use super::{privileges, schema};
+use super::{privileges, schema_warnings};
 use crate::backend::{Applied, Away, BackendError, BackendResult};
 use crate::background::clock::Clock;
 use crate::background::log_throttle::LogThrottle;
@@ -39,6 +40,8 @@ pub(super) struct Connector {
     pub(super) has_connected: AtomicBool,
     /// True once a session has been ready for requests.
     pub(super) has_been_ready: AtomicBool,
+    /// Held while a login changes the schema, so that a concurrent one does not warn of it again.
+    pub(super) installing: tokio::sync::Mutex<()>,
     pub(super) lost_schema_warnings: Mutex<LogThrottle>,
     /// When the server has last served a statement, on any session, as nanoseconds of a
     /// `BootInstant`.
@@ -82,7 +85,7 @@ impl Connector {
 
     async fn log_in(&self) -> BackendResult<Connection> {
         // Read this before the login, during which another one may create the schema.
-        let had_schema = self.has_been_ready.load(Ordering::Relaxed);
+        let was_ready = self.has_been_ready.load(Ordering::Relaxed);
         let latency = self.background.get().map(|background| background.latency.get());
         // Connecting and logging in take up to eight round trips. Allow time for nine.
         let longest = OPEN_TIMEOUT
@@ -107,10 +110,7 @@ impl Connector {
             if !self.has_connected.swap(true, Ordering::Relaxed) {
                 warn_of_pooler_settings(&connection).await?;
             }
-            if had_schema && !connection.had_schema {
-                self.warn_of_lost_schema();
-            }
-            self.prepare(&connection).await
+            self.prepare(&connection, was_ready).await
         };
         match timeout(longest * 2, prepare).await {
             Ok(Ok(())) => {
@@ -126,7 +126,7 @@ impl Connector {
     }
 
     fn warn_of_lost_schema(&self) {
-        if self.namespace.is_some() && self.lost_schema_warnings.lock().is_due(Clock::Real.now()) {
+        if self.lost_schema_warnings.lock().is_due(Clock::Real.now()) {
             tracing::warn!(
                 "the schema `distributed_lock` is gone, and is created again; its cached results and jobs are lost, \
                  so calls with `once` can run a second time; if you are restoring a backup, stop all services and \
@@ -135,7 +135,8 @@ impl Connector {
         }
     }
 
-    async fn prepare(&self, connection: &Connection) -> BackendResult<()> {
+    /// `was_ready` says whether this manager had used the schema before this login.
+    async fn prepare(&self, connection: &Connection, was_ready: bool) -> BackendResult<()> {
         let namespace = self.namespace.as_deref();
         let must_check = namespace.is_some() && !self.has_been_ready.load(Ordering::Relaxed);
         let check = || OptionFuture::from(must_check.then(|| privileges::check(connection)));
@@ -144,10 +145,15 @@ impl Connector {
             join(register, connection.prepare()).map(|(registered, prepared)| registered.and(prepared))
         };
         if connection.had_schema {
-            let (checked, is_current, begun) = join3(check(), schema::CURRENT.is_installed(connection), begin()).await;
-            checked.transpose()?;
-            if is_current? {
-                return begun;
+            let (checked, installed, begun) = join3(check(), CURRENT.installed(connection), begin()).await;
+            let missing = checked.transpose()?.unwrap_or_default();
+            match installed? {
+                Installed::Older => {}
+                Installed::Same if !missing.is_empty() => {
+                    self.repair(connection).await?;
+                    return begin().await;
+                }
+                Installed::Same | Installed::Newer => return begun,
             }
         }
         if namespace.is_none() {
@@ -156,7 +162,7 @@ impl Connector {
                  or use the CLI version that matches your services",
             ));
         }
-        schema::CURRENT.install(connection).await?;
+        self.install(connection, was_ready).await?;
         if connection.had_schema {
             // An upgrade gives its objects the privileges of those that were checked above.
             return begin().await;
@@ -164,6 +170,47 @@ impl Connector {
         let (checked, begun) = join(check(), begin()).await;
         checked.transpose()?;
         begun
+    }
+
+    async fn install(&self, connection: &Connection, was_ready: bool) -> BackendResult<()> {
+        let _installing = self.installing.lock().await;
+        let missing = CURRENT.missing(connection).await;
+        let is_absent = CURRENT.is_absent(&missing);
+        if is_absent && was_ready {
+            self.warn_of_lost_schema();
+        }
+        CURRENT.install(connection).await?;
+        // An upgrade always adds some routines, but a missing table means a loss.
+        let tables = CURRENT.tables(&missing);
+        if !tables.is_empty() {
+            if !is_absent {
+                schema_warnings::recreated(&missing, &tables);
+            }
+            schema_warnings::warn_of_publications(connection).await;
+        }
+        Ok(())
+    }
+
+    /// Creates the objects that were dropped. If that is not possible, the login still succeeds,
+    /// because this service may not need them.
+    async fn repair(&self, connection: &Connection) -> BackendResult<()> {
+        let _installing = self.installing.lock().await;
+        let missing = CURRENT.missing(connection).await;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        CURRENT.install(connection).await?;
+        let still_missing = CURRENT.missing(connection).await;
+        if !still_missing.is_empty() {
+            schema_warnings::incomplete(&still_missing);
+            return Ok(());
+        }
+        let tables = CURRENT.tables(&missing);
+        schema_warnings::recreated(&missing, &tables);
+        if !tables.is_empty() {
+            schema_warnings::warn_of_publications(connection).await;
+        }
+        Ok(())
     }
 }
 

@@ -23,6 +23,9 @@ const PGBOUNCER: &str = "08P01";
 /// The guide's statements do not help if an administrator has hidden a part of the catalog.
 const CATALOG_ADVICE: &str = "; that is a part of the system catalog, so have a superuser grant this role access to it";
 
+const SCHEMA_ADVICE: &str = "; to create what is missing of the schema `distributed_lock`, run the SQL in \
+    `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints";
+
 const ROW_SECURITY_ADVICE: &str =
     "; run `ALTER TABLE … DISABLE ROW LEVEL SECURITY`, or create a policy that allows this role everything";
 
@@ -66,6 +69,8 @@ impl Refusal<'_> {
             // A refused login names a database, whose name may begin with `pg_`.
             "42501" if !self.is_fatal && names_catalog(self.message) => (Permanent, CATALOG_ADVICE),
             "42501" => (Permanent, GRANT_ADVICE),
+            // A table, a routine or a type. If the whole schema is gone, the next login creates it.
+            "42P01" | "42883" | "42704" => (Transient, SCHEMA_ADVICE),
             "25006" => (
                 Transient,
                 "; if this outlasts a failover, check that the URL has the primary, and that \

@@ -31,6 +31,7 @@ mod password_file;
 mod pool;
 mod privileges;
 pub(crate) mod schema;
+mod schema_warnings;
 mod ssl_mode;
 mod statement_id;
 mod statement_limit;

@@ -2,10 +2,11 @@
 //! call. Jobs and results need further privileges, which a service without them may lack. So a role
 //! is refused only for what a lock needs, but is told how to get everything.
 
-use futures_util::future::join4;
+use futures_util::future::join5;
 
 use super::connection::Connection;
 use super::error::{GRANT_ADVICE, classify};
+use super::schema::CURRENT;
 use crate::backend::{BackendError, BackendResult, Cause};
 
 /// What all features together need. The guide has the same list.
@@ -52,9 +53,17 @@ const HIDDEN_TABLES: &str = "SELECT relname::text FROM pg_class c JOIN pg_namesp
             WHERE polrelid = c.oid AND polpermissive AND polcmd IN ('*', 'r')
                 AND CASE grantee WHEN 0 THEN true ELSE pg_has_role(grantee, 'USAGE') END)";
 
-pub(super) async fn check(connection: &Connection) -> BackendResult<()> {
-    let checks = [MISSING_ON_TABLES, MISSING_ON_ROUTINES, HIDDEN_CATALOGS, HIDDEN_TABLES];
-    let [on_tables, on_routines, catalogs, tables] = findings(connection, checks).await;
+/// Returns the names of the schema's objects that do not exist, which the same statement finds.
+pub(super) async fn check(connection: &Connection) -> BackendResult<Vec<String>> {
+    let select_missing = CURRENT.select_missing();
+    let checks = [
+        MISSING_ON_TABLES,
+        MISSING_ON_ROUTINES,
+        HIDDEN_CATALOGS,
+        HIDDEN_TABLES,
+        &select_missing,
+    ];
+    let [on_tables, on_routines, catalogs, tables, missing_objects] = findings(connection, checks).await;
     let on_catalogs: Vec<_> = catalogs.iter().map(|catalog| format!("SELECT on {catalog}")).collect();
     if let Some(missing) = on_tables.iter().chain(&on_routines).chain(&on_catalogs).next() {
         let role: String = connection.select("SELECT quote_ident(current_user)").await?;
@@ -63,18 +72,18 @@ pub(super) async fn check(connection: &Connection) -> BackendResult<()> {
     if tables.iter().any(|table| LOCK_TABLES.contains(&table.as_str())) {
         return Err(sees_no_rows(&tables));
     }
-    Ok(())
+    Ok(missing_objects)
 }
 
 /// Returns the rows of each check. One that cannot run finds nothing, because a role that may not
 /// read a part of the catalog can still have all that a lock needs.
-async fn findings(connection: &Connection, checks: [&str; 4]) -> [Vec<String>; 4] {
+async fn findings(connection: &Connection, checks: [&str; 5]) -> [Vec<String>; 5] {
     // Behind a pooler, each statement costs a round trip.
     if let Ok(findings) = run_together(connection, checks).await {
         return findings;
     }
-    let [first, second, third, fourth] = checks.map(|check| run_alone(connection, check));
-    join4(first, second, third, fourth).await.into()
+    let [first, second, third, fourth, fifth] = checks.map(|check| run_alone(connection, check));
+    join5(first, second, third, fourth, fifth).await.into()
 }
 
 async fn run_alone(connection: &Connection, check: &str) -> Vec<String> {

@@ -18,6 +18,9 @@ use crate::backend::{BackendError, BackendResult, Cause};
 /// The SQL that creates or upgrades the schema `distributed_lock`, for use in a migration. It is
 /// safe to run again, even while locks are held. It leaves the schema of the next release as it is.
 ///
+/// It also creates any table, index, sequence or routine that was dropped, with the owner and the
+/// permissions of the others. It changes no lock, cached result or job that exists.
+///
 /// If it must alter a table that an open transaction uses, it retries for a minute, and then fails
 /// without a change. Run it outside a transaction, or commit right after it: that table stays
 /// locked until the commit, and renewals wait for it.
@@ -41,7 +44,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 31,
+    version: 32,
     sql: SCHEMA,
 };
 
@@ -77,10 +80,19 @@ pub(super) struct Schema<'a> {
     sql: &'a str,
 }
 
+/// How the version of the database's schema compares with this client's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Installed {
+    /// It needs an upgrade, or has no version.
+    Older,
+    Same,
+    /// It still supports this client.
+    Newer,
+}
+
 impl Schema<'_> {
-    /// Returns true if this client can use the schema without an upgrade. Fails if the schema is
-    /// missing.
-    pub(super) async fn is_installed(&self, connection: &Connection) -> BackendResult<bool> {
+    /// Fails if the schema is missing, or no longer supports this client.
+    pub(super) async fn installed(&self, connection: &Connection) -> BackendResult<Installed> {
         let expected = self.version;
         let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
         match connection.select::<Vec<i32>>(query).await?[..] {
@@ -88,11 +100,62 @@ impl Schema<'_> {
                 "the schema `distributed_lock` is too new for this client (found schema version {version}, expected \
                  {expected}); update lock-runtime"
             ))),
-            [_, version] => Ok(version >= expected),
-            _ => Ok(false),
+            [_, version] if version > expected => Ok(Installed::Newer),
+            [_, version] if version == expected => Ok(Installed::Same),
+            _ => Ok(Installed::Older),
         }
     }
 
+    /// Returns the names of the objects that the database lacks. Finds none if the role may not
+    /// read the catalog, which it does not need for locks.
+    pub(super) async fn missing(&self, connection: &Connection) -> Vec<String> {
+        let query = format!("SELECT ARRAY({})", self.select_missing());
+        connection.select(&query).await.unwrap_or_else(|failure| {
+            tracing::debug!(reason = failure.reason, "skipped the check of the schema's objects");
+            Vec::new()
+        })
+    }
+
+    /// Returns true if `missing` has every object, so that there is no schema.
+    pub(super) fn is_absent(&self, missing: &[String]) -> bool {
+        self.objects()
+            .all(|(_, name)| missing.iter().any(|missing| missing == name))
+    }
+
+    /// Returns the tables among `objects`.
+    pub(super) fn tables(&self, objects: &[String]) -> Vec<&str> {
+        let tables = self.objects().filter(|(kind, _)| *kind == "TABLE");
+        let names = tables.map(|(_, name)| name);
+        names
+            .filter(|name| objects.iter().any(|object| object == name))
+            .collect()
+    }
+
+    /// Returns the kind and the name of each object that the script creates. The name of an
+    /// overloaded routine occurs several times.
+    fn objects(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.sql.lines().filter_map(|line| {
+            let created = line.trim_start().strip_prefix("CREATE ")?;
+            let (kind, rest) = created.trim_start_matches("OR REPLACE ").split_once(' ')?;
+            let name = rest.split([' ', '(', ';']).next()?;
+            (kind != "SCHEMA").then_some((kind, name.trim_start_matches("distributed_lock.")))
+        })
+    }
+
+    fn select_missing(&self) -> String {
+        let names: Vec<_> = self.objects().map(|(_, name)| name).collect();
+        format!(
+            "SELECT name::text FROM unnest('{{{}}}'::name[]) name GROUP BY name HAVING count(*) >
+                (SELECT count(*) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+                    WHERE nspname = 'distributed_lock' AND relname = name)
+                + (SELECT count(*) FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
+                    WHERE nspname = 'distributed_lock' AND proname = name)",
+            names.join(",")
+        )
+    }
+
+    /// Creates what is missing, and upgrades the rest. Also succeeds if that has failed, but the
+    /// schema has a version that this client can use.
     pub(super) async fn install(&self, connection: &Connection) -> BackendResult<()> {
         let give_up_at = Instant::now() + RETRY_FOR;
         let may_retry =
@@ -112,7 +175,7 @@ impl Schema<'_> {
         if exists.await? {
             // If this fails too, the first error has the better advice.
             drop(connection.client.batch_execute(RESTORE_VERSION).await);
-            if self.is_installed(connection).await? {
+            if self.installed(connection).await? != Installed::Older {
                 return Ok(());
             }
         }
@@ -139,11 +202,12 @@ impl Schema<'_> {
         // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that
         // start together would install the schema in turn, and the last ones would time out.
         let try_lock = format!("pg_try_advisory_xact_lock({INSTALL_LOCK_CLASS}, 0)");
+        let missing = self.select_missing();
         let script = format!(
             "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {try_lock}; {ACT_AS_GROUP};
             DO $install$ BEGIN
                 IF NOT {try_lock} THEN RETURN; END IF;
-                IF EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version') THEN
+                IF NOT EXISTS ({missing}) THEN
                     IF EXISTS (SELECT FROM distributed_lock.version WHERE version = {version}) THEN RETURN; END IF;
                 END IF;
                 SET LOCAL distributed_lock.retry_for = '0';

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lock_test_postgres::TestDatabase;
 use tokio::time::{sleep, timeout};
 
-use super::{CURRENT, Connection, SCHEMA, Schema};
+use super::{CURRENT, Connection, Installed, SCHEMA, Schema};
 use crate::LockManager;
 use crate::backend::postgres::endpoint::Endpoint;
 use crate::backend::settings::BackendSettings;
@@ -89,7 +89,7 @@ async fn migration_behind_open_transactions_fails_no_call_and_costs_no_lease() {
         };
         let (migrated, ()) = tokio::join!(installer.client.batch_execute(&sql), end_reader);
         migrated.unwrap();
-        assert!(next.is_installed(&installer).await.unwrap());
+        assert_eq!(next.installed(&installer).await.unwrap(), Installed::Same);
         is_migrated.set(true);
     };
     let keep_working = async {
@@ -131,7 +131,7 @@ async fn client_that_waits_for_another_installer_leaves_its_connection_free() {
     let both = async { tokio::join!(CURRENT.install(&second), use_connection) };
     let (installed, ()) = timeout(TIMEOUT, both).await.unwrap();
     installed.unwrap();
-    assert!(CURRENT.is_installed(&second).await.unwrap());
+    assert_eq!(CURRENT.installed(&second).await.unwrap(), Installed::Same);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
--- The schema of lock-runtime. You can run this again, also while locks are held. Run it outside a
--- transaction, because the tables that it alters stay locked until the commit.
+-- The schema of lock-runtime. It creates whatever is missing, and changes no lock, result or job.
+-- You can run it again, also while locks are held. Run it outside a transaction, because the
+-- tables that it alters stay locked until the commit.
 --
 -- It is one statement, so it changes all or nothing, and holds no table lock across a round trip.
 DO $attempts$
@@ -8,8 +9,12 @@ DECLARE
   callers_lock_timeout text := current_setting('lock_timeout');
   give_up_at timestamptz := statement_timestamp()
     + coalesce(nullif(current_setting('distributed_lock.retry_for', true), ''), '1 min')::interval;
+  known_relations oid[] := ARRAY(SELECT oid FROM pg_class
+    WHERE relnamespace = to_regnamespace('distributed_lock') AND relkind IN ('r', 'S'));
   known_routines oid[] := ARRAY(SELECT oid FROM pg_proc
     WHERE pronamespace = to_regnamespace('distributed_lock'));
+  must_recount boolean;
+  model record;
   command text;
 BEGIN <<attempts>> LOOP BEGIN
 

@@ -1,13 +1,41 @@
 
--- The routines that an upgrade adds get the owner and the permissions of an existing one.
+-- New objects get the owner and the permissions of the existing ones. A table or a sequence gets
+-- those permissions that all others of its kind have. A routine gets those of one other.
+SELECT proowner AS owner, coalesce(proacl, acldefault('f', proowner)) AS routine_acl INTO model
+FROM pg_proc WHERE oid = ANY (known_routines) ORDER BY proname <> 'apply', proname LIMIT 1;
+model.owner := coalesce(
+  (SELECT relowner FROM pg_class WHERE oid = ANY (known_relations) ORDER BY oid LIMIT 1), model.owner);
+
 FOR command IN
-  SELECT format('ALTER ROUTINE %1$s OWNER TO %2$s; GRANT EXECUTE ON ROUTINE %1$s TO %3$s',
-    added.oid::regprocedure, model.proowner::regrole,
+  SELECT format('ALTER TABLE %s OWNER TO %s', oid::regclass, model.owner::regrole) FROM pg_class
+  WHERE relnamespace = 'distributed_lock'::regnamespace AND relkind IN ('r', 'S')
+    AND oid <> ALL (known_relations) AND relowner <> model.owner
+  UNION ALL
+  SELECT format('ALTER ROUTINE %s OWNER TO %s', oid::regprocedure, model.owner::regrole) FROM pg_proc
+  WHERE pronamespace = 'distributed_lock'::regnamespace
+    AND oid <> ALL (known_routines) AND proowner <> model.owner
+LOOP
+  EXECUTE command;
+END LOOP;
+
+FOR command IN
+  WITH known AS (SELECT oid, relkind, relacl FROM pg_class WHERE oid = ANY (known_relations)),
+  common AS (SELECT relkind, grantee, privilege_type FROM known, aclexplode(relacl) GROUP BY 1, 2, 3
+    HAVING count(DISTINCT oid) = (SELECT count(*) FROM known other WHERE other.relkind = known.relkind))
+  SELECT format('GRANT %s ON %s TO %s', privilege_type, oid::regclass,
     CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
-  FROM pg_proc model JOIN pg_proc added USING (pronamespace),
-    aclexplode(coalesce(model.proacl, acldefault('f', model.proowner)))
-  WHERE model.proname = 'apply' AND model.oid = ANY (known_routines)
-    AND added.oid <> ALL (known_routines)
+  FROM pg_class JOIN common USING (relkind)
+  WHERE relnamespace = 'distributed_lock'::regnamespace AND oid <> ALL (known_relations)
+  UNION ALL
+  SELECT format(CASE WHEN is_surplus THEN 'REVOKE ALL ON ROUTINE %s FROM %s'
+      ELSE 'GRANT EXECUTE ON ROUTINE %s TO %s' END,
+    added.oid::regprocedure, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
+  FROM pg_proc added, LATERAL (
+    SELECT grantee, wanted.grantee IS NULL AS is_surplus FROM aclexplode(model.routine_acl) wanted
+    FULL JOIN aclexplode(coalesce(proacl, acldefault('f', proowner))) present USING (grantee)
+    WHERE wanted.grantee IS NULL OR present.grantee IS NULL) difference
+  WHERE pronamespace = 'distributed_lock'::regnamespace AND added.oid <> ALL (known_routines)
+    AND model.routine_acl IS NOT NULL
 LOOP
   EXECUTE command;
 END LOOP;

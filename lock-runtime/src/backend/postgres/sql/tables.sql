@@ -5,8 +5,10 @@ BEGIN
   END IF;
   -- This table has one row. A client can use this schema if the client's version is between
   -- `oldest_client` and `version`. Clients up to version 15 require the constraint.
-  CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY,
-    oldest_client integer NOT NULL, CONSTRAINT is_upgradable CHECK (version > 10));
+  IF to_regclass('distributed_lock.version') IS NULL THEN
+    CREATE TABLE distributed_lock.version (version integer PRIMARY KEY,
+      oldest_client integer NOT NULL, CONSTRAINT is_upgradable CHECK (version > 10));
+  END IF;
   IF NOT EXISTS (SELECT FROM pg_constraint
     WHERE conrelid = 'distributed_lock.version'::regclass AND conname = 'is_upgradable')
   THEN
@@ -14,26 +16,29 @@ BEGIN
       'drain the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached '
       'results and the last runs of schedules';
   END IF;
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 31) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 32) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
   -- After the rollback of a deploy, the schema stays as it is.
-  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 31);
+  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 32);
 
-  -- Detect a first install by the missing sequence. The `version` table is no indicator: it is also
-  -- empty after a schema-only restore.
-  IF to_regclass('distributed_lock.fence') IS NULL THEN
-    CREATE SEQUENCE distributed_lock.fence;
-    CREATE SEQUENCE distributed_lock.job_position;
+  must_recount := to_regclass('distributed_lock.namespace') IS NULL
+    OR to_regclass('distributed_lock.job') IS NULL;
 
-    -- The namespace's numbers of scheduled and other jobs, to avoid a count(*). They exclude dead
-    -- jobs, and jobs that no worker has seen yet (`job.is_new`).
+  -- Each object is looked up by itself, because a migration tool may have dropped any of them.
+  -- `CREATE INDEX IF NOT EXISTS` would wait for the table's writers even if the index exists.
+
+  -- The namespace's numbers of scheduled and other jobs, to avoid a count(*). They exclude dead
+  -- jobs, and jobs that no worker has seen yet (`job.is_new`).
+  IF to_regclass('distributed_lock.namespace') IS NULL THEN
     CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY,
       jobs bigint NOT NULL DEFAULT 0, scheduled bigint NOT NULL DEFAULT 0);
+  END IF;
 
-    -- One row per lock holder. The lock stays held while the row exists, and a tied transaction
-    -- prevents the row's deletion. The column `until` has no index, so that a renewal writes only
-    -- one page.
+  -- One row per lock holder. The lock stays held while the row exists, and a tied transaction
+  -- prevents the row's deletion. The column `until` has no index, so that a renewal writes only
+  -- one page.
+  IF to_regclass('distributed_lock.holder') IS NULL THEN
     CREATE TABLE distributed_lock.holder (
       name text COLLATE "C",
       token uuid,
@@ -46,13 +51,17 @@ BEGIN
       PRIMARY KEY (name, token)
     -- VACUUM must not truncate this table, because it would lock the whole table to do so.
     ) WITH (fillfactor = 50, vacuum_truncate = false);
-    -- Index `name || ''` instead of `name`, so that a query can force the planner's choice:
-    -- `name || '' = …` uses this index, and `name = …` uses the primary key.
-    CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
+  END IF;
+  -- Index `name || ''` instead of `name`, so that a query can force the planner's choice:
+  -- `name || '' = …` uses this index, and `name = …` uses the primary key.
+  IF to_regclass('distributed_lock.holder_expr_fence_idx') IS NULL THEN
+    CREATE INDEX holder_expr_fence_idx ON distributed_lock.holder ((name || ''), fence);
+  END IF;
 
-    -- One row per process that waits for a lock. `until` is when the row expires. It is NULL (no
-    -- expiry) while the lock has no room for another holder, so that the waiting process need not
-    -- extend it with each poll.
+  -- One row per process that waits for a lock. `until` is when the row expires. It is NULL (no
+  -- expiry) while the lock has no room for another holder, so that the waiting process need not
+  -- extend it with each poll.
+  IF to_regclass('distributed_lock.waiter') IS NULL THEN
     CREATE TABLE distributed_lock.waiter (
       name text COLLATE "C",
       token uuid,
@@ -73,18 +82,26 @@ BEGIN
       is_asleep boolean,
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
-    CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
+  END IF;
+  IF to_regclass('distributed_lock.waiter_expr_number_idx') IS NULL THEN
+    CREATE INDEX waiter_expr_number_idx ON distributed_lock.waiter ((name || ''), number);
+  END IF;
 
-    -- VACUUM cannot remove deleted rows while a session holds an old snapshot. To skip those rows,
-    -- a search starts at the lock's horizon: no live row of the lock has a lower `holder.fence` or
-    -- `waiter.number`.
+  -- VACUUM cannot remove deleted rows while a session holds an old snapshot. To skip those rows,
+  -- a search starts at the lock's horizon: no live row of the lock has a lower `holder.fence` or
+  -- `waiter.number`.
+  IF to_regclass('distributed_lock.horizon') IS NULL THEN
     CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
       PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
-    CREATE INDEX ON distributed_lock.horizon (number);
+  END IF;
+  IF to_regclass('distributed_lock.horizon_number_idx') IS NULL THEN
+    CREATE INDEX horizon_number_idx ON distributed_lock.horizon (number);
+  END IF;
 
-    -- Values that expire: cached results of `once`, the records of a periodic job, who
-    -- force-released a lock, how a job ended, idle workers and watchers, and the number of dead
-    -- letters.
+  -- Values that expire: cached results of `once`, the records of a periodic job, who
+  -- force-released a lock, how a job ended, idle workers and watchers, and the number of dead
+  -- letters.
+  IF to_regclass('distributed_lock.expiring_value') IS NULL THEN
     CREATE TABLE distributed_lock.expiring_value (
       kind text COLLATE "C",
       key text COLLATE "C",
@@ -92,8 +109,12 @@ BEGIN
       until timestamptz NOT NULL,
       PRIMARY KEY (kind, key)
     ) WITH (vacuum_truncate = false);
-    CREATE INDEX ON distributed_lock.expiring_value (until);
+  END IF;
+  IF to_regclass('distributed_lock.expiring_value_until_idx') IS NULL THEN
+    CREATE INDEX expiring_value_until_idx ON distributed_lock.expiring_value (until);
+  END IF;
 
+  IF to_regclass('distributed_lock.job') IS NULL THEN
     CREATE TABLE distributed_lock.job (
       id uuid PRIMARY KEY,
       namespace text COLLATE "C" NOT NULL,
@@ -131,11 +152,46 @@ BEGIN
       -- The number of expired job leases that have used no attempt.
       stalls bigint NOT NULL DEFAULT 0
     ) WITH (vacuum_truncate = false);
-    CREATE INDEX ON distributed_lock.job (job_group, is_first DESC, position, stored_at);
-    CREATE INDEX ON distributed_lock.job (namespace, state, state_at, position, stored_at);
-    CREATE INDEX ON distributed_lock.job (namespace, ready_at, position) WHERE ready_at IS NOT NULL;
-    CREATE INDEX ON distributed_lock.job (namespace, first_due_at) WHERE is_new;
-    CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
+  END IF;
+  IF to_regclass('distributed_lock.job_job_group_is_first_position_stored_at_idx') IS NULL THEN
+    CREATE INDEX job_job_group_is_first_position_stored_at_idx
+      ON distributed_lock.job (job_group, is_first DESC, position, stored_at);
+  END IF;
+  IF to_regclass('distributed_lock.job_namespace_state_state_at_position_stored_at_idx') IS NULL
+  THEN
+    CREATE INDEX job_namespace_state_state_at_position_stored_at_idx
+      ON distributed_lock.job (namespace, state, state_at, position, stored_at);
+  END IF;
+  IF to_regclass('distributed_lock.job_namespace_ready_at_position_idx') IS NULL THEN
+    CREATE INDEX job_namespace_ready_at_position_idx
+      ON distributed_lock.job (namespace, ready_at, position) WHERE ready_at IS NOT NULL;
+  END IF;
+  IF to_regclass('distributed_lock.job_namespace_first_due_at_idx') IS NULL THEN
+    CREATE INDEX job_namespace_first_due_at_idx
+      ON distributed_lock.job (namespace, first_due_at) WHERE is_new;
+  END IF;
+  IF to_regclass('distributed_lock.job_token_idx') IS NULL THEN
+    CREATE INDEX job_token_idx ON distributed_lock.job (token) WHERE token IS NOT NULL;
+  END IF;
+
+  -- Both sequences follow the clock, but that may be behind the rows that exist.
+  IF to_regclass('distributed_lock.fence') IS NULL THEN
+    CREATE SEQUENCE distributed_lock.fence;
+    PERFORM setval('distributed_lock.fence', max(fence)) FROM distributed_lock.holder;
+  END IF;
+  IF to_regclass('distributed_lock.job_position') IS NULL THEN
+    CREATE SEQUENCE distributed_lock.job_position;
+    PERFORM setval('distributed_lock.job_position', max(position)) FROM distributed_lock.job
+    WHERE state <> 'scheduled';
+  END IF;
+
+  IF must_recount THEN
+    DELETE FROM distributed_lock.expiring_value WHERE kind = 'dead jobs';
+    UPDATE distributed_lock.namespace SET jobs = 0, scheduled = 0;
+    INSERT INTO distributed_lock.namespace
+    SELECT namespace, count(*) FILTER (WHERE NOT is_new AND state NOT IN ('scheduled', 'dead')),
+      count(*) FILTER (WHERE NOT is_new AND state = 'scheduled')
+    FROM distributed_lock.job GROUP BY namespace;
   END IF;
 
   -- Migrations go here. Each must first look in the catalog whether it is needed, because
@@ -143,7 +199,7 @@ BEGIN
 
   -- A copy without data keeps this procedure, and a role that cannot run this script can call it.
   CREATE OR REPLACE PROCEDURE distributed_lock.record_version() LANGUAGE sql
-  AS $$ INSERT INTO distributed_lock.version VALUES (31, 11) ON CONFLICT DO NOTHING $$;
+  AS $$ INSERT INTO distributed_lock.version VALUES (32, 11) ON CONFLICT DO NOTHING $$;
   DELETE FROM distributed_lock.version;
   CALL distributed_lock.record_version();
 END;
