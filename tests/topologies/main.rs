@@ -20,6 +20,7 @@ mod lock_modes;
 mod lost_during_acquire;
 mod operators;
 mod permissions;
+mod persistence;
 mod polling;
 mod proxies;
 mod redlock;

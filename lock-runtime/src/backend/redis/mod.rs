@@ -26,6 +26,7 @@ mod key_names;
 mod migrating_holders;
 #[cfg(feature = "__admin")]
 mod namespaces;
+mod persistence;
 mod records;
 #[cfg(feature = "redlock")]
 pub(super) mod redlock;
@@ -60,6 +61,7 @@ use self::client::sentinel::SentinelLocator;
 use self::client::topology::Topology;
 use self::client::url;
 use self::key_names::KeyNames;
+use self::persistence::Persistence;
 use self::scripts::RAISE_STREAM;
 use self::server_check::HealthChecked;
 use self::subscriptions::{ChannelSubscription, Subscriptions};
@@ -94,6 +96,8 @@ struct RedisShared {
     background: RuntimeRef,
     releases: ReleaseRetries,
     has_warned_of_wait_queue: AtomicBool,
+    #[cfg_attr(not(feature = "once"), expect(dead_code, reason = "only locks are stored"))]
+    persistence: Arc<Persistence>,
 }
 
 impl RedisBackend {
@@ -130,11 +134,20 @@ impl RedisBackend {
         let data_loss_epoch = Arc::default();
         let background = RuntimeRef::default();
         let node_settings = settings.clone();
-        let add_check = Box::new(move |locator| HealthChecked::new(locator, &node_settings, None) as _);
+        let persistence = Arc::default();
+        let of_nodes = Arc::clone(&persistence);
+        let add_check = Box::new(move |locator| HealthChecked::new(locator, &node_settings, None, &of_nodes) as _);
         let cluster = Cluster::new(endpoints, add_check, Arc::clone(&data_loss_epoch), &background);
         let any_node = cluster.any_node();
         let topology = Topology::Cluster(cluster);
-        Ok(Self::new(topology, any_node, data_loss_epoch, background, settings))
+        Ok(Self::new(
+            topology,
+            any_node,
+            data_loss_epoch,
+            background,
+            persistence,
+            settings,
+        ))
     }
 
     pub(super) fn at(
@@ -144,10 +157,11 @@ impl RedisBackend {
         settings: &BackendSettings,
     ) -> Self {
         let is_sharded = Arc::default();
-        let locator: Arc<dyn ServerLocator> = HealthChecked::new(locator, settings, Some(&is_sharded));
+        let persistence = Arc::default();
+        let locator: Arc<dyn ServerLocator> = HealthChecked::new(locator, settings, Some(&is_sharded), &persistence);
         let server = ReplicatedServer::new(Arc::clone(&locator), &settings.resolver, &data_loss_epoch, &background);
         let topology = Topology::single(server, is_sharded);
-        Self::new(topology, locator, data_loss_epoch, background, settings)
+        Self::new(topology, locator, data_loss_epoch, background, persistence, settings)
     }
 
     fn new(
@@ -155,6 +169,7 @@ impl RedisBackend {
         publisher: Arc<dyn ServerLocator>,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: RuntimeRef,
+        persistence: Arc<Persistence>,
         settings: &BackendSettings,
     ) -> Self {
         let namespace = settings.namespace.clone();
@@ -168,6 +183,7 @@ impl RedisBackend {
             fence_stream: KeyNames::new(&namespace).fences("").into(),
             releases: ReleaseRetries::new(background.clone()),
             has_warned_of_wait_queue: AtomicBool::new(false),
+            persistence,
             background,
             namespace,
         }))
@@ -187,6 +203,7 @@ impl RedisBackend {
             background: shared.background.clone(),
             releases: shared.releases.clone(),
             has_warned_of_wait_queue: AtomicBool::new(false),
+            persistence: Arc::clone(&shared.persistence),
         }))
     }
 
@@ -257,6 +274,7 @@ impl Backend for RedisBackend {
             jobs: Some(Arc::new(jobs::RedisJobBackend::new(
                 Arc::clone(&self.0.topology),
                 self.0.background.clone(),
+                Arc::clone(&self.0.persistence),
                 namespace,
             ))),
             #[cfg(feature = "once")]

@@ -18,6 +18,7 @@ use super::client::multiplexer::Multiplexer;
 use super::client::topology::Topology;
 use super::client::url;
 use super::key_names::KeyNames;
+use super::persistence::Persistence;
 use super::reply::{text, unexpected};
 use super::scripts::{DELETE_PROBES, RENEW};
 use crate::backend::settings::BackendSettings;
@@ -76,6 +77,7 @@ pub(super) struct HealthChecked {
     /// The check sets this flag if the address is a proxy that rejects scripts with keys in several
     /// hash slots. `None` for a cluster node, which needs no such detection.
     is_sharded: Option<Arc<AtomicBool>>,
+    persistence: Arc<Persistence>,
     /// Makes the check run once, even for concurrent connections.
     checked: OnceCell<()>,
 }
@@ -85,12 +87,14 @@ impl HealthChecked {
         locator: Arc<dyn ServerLocator>,
         settings: &BackendSettings,
         is_sharded: Option<&Arc<AtomicBool>>,
+        persistence: &Arc<Persistence>,
     ) -> Arc<Self> {
         Arc::new(Self {
             locator,
             namespace: settings.namespace.clone(),
             is_operator: settings.is_operator,
             is_sharded: is_sharded.cloned(),
+            persistence: Arc::clone(persistence),
             checked: OnceCell::new(),
         })
     }
@@ -138,7 +142,12 @@ impl HealthChecked {
             }
         }
         match info {
-            Ok(info) => check_server_info(&server, &info)?,
+            Ok(info) => {
+                check_server_info(&server, &info)?;
+                if info.is_volatile_master() {
+                    self.persistence.record_volatile(&server);
+                }
+            }
             Err(failure) => tracing::info!(
                 server,
                 reason = failure.reason,
@@ -260,6 +269,12 @@ impl ServerInfo {
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         let mut lines = self.0.lines();
         lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
+    }
+
+    fn is_volatile_master(&self) -> bool {
+        self.get("role") == Some("master")
+            && self.get("aof_enabled") == Some("0")
+            && self.get("connected_slaves") == Some("0")
     }
 }
 

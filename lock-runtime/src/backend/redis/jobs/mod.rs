@@ -32,6 +32,7 @@ use crate::backend::jobs::{
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::script::{LuaScript, ScriptCall};
 use crate::backend::redis::client::topology::Topology;
+use crate::backend::redis::persistence::Persistence;
 use crate::backend::{BackendError, BackendFuture, BackendResult};
 use crate::background::runtime::RuntimeRef;
 use crate::key::RESERVED_PREFIX;
@@ -68,6 +69,7 @@ const MAX_LEASED: usize = 100;
 pub(crate) struct RedisJobBackend {
     servers: Arc<Topology>,
     background: RuntimeRef,
+    persistence: Arc<Persistence>,
     keys: [String; KEYS.len()],
     /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all
     /// keys.
@@ -81,13 +83,19 @@ pub(crate) struct RedisJobBackend {
 }
 
 impl RedisJobBackend {
-    pub(super) fn new(servers: Arc<Topology>, background: RuntimeRef, namespace: &str) -> Self {
+    pub(super) fn new(
+        servers: Arc<Topology>,
+        background: RuntimeRef,
+        persistence: Arc<Persistence>,
+        namespace: &str,
+    ) -> Self {
         // Braces in the namespace would end the hash tag too early.
         let tag = namespace.replace('%', "%25").replace('{', "%7B").replace('}', "%7D");
         let channel = format!("{namespace}{RESERVED_PREFIX}{{queue:{tag}}}");
         Self {
             servers,
             background,
+            persistence,
             keys: KEYS.map(|key| format!("{channel}:{key}")),
             channel,
             repair_id: Uuid::new_v4(),
@@ -145,7 +153,11 @@ impl JobBackend for RedisJobBackend {
         let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
         let script = self.call(&ENQUEUE).arg(fields).arg(limits);
         let script = script.arg((job.due.after_ms, job.due.at_ms)).args(job.digest.iter());
-        Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
+        Box::pin(async move {
+            let reply = self.request("enqueue", script, timeout, reply::enqueued).await?;
+            self.persistence.warn_if_volatile();
+            Ok(reply)
+        })
     }
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {

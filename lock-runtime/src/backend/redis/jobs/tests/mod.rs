@@ -154,13 +154,26 @@ async fn unsupported_job_expires_when_idle_worker_returns() {
 async fn all_keys_of_queue_share_one_slot() {
     let backend = backend("redis://127.0.0.1:1");
     for namespace in ["", "lock:", "{shop}:", "}", "%7B", "a}b{c}", "ä"] {
-        let calls = RedisJobBackend::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace);
+        let calls = RedisJobBackend::new(
+            Arc::clone(&backend.0.topology),
+            RuntimeRef::default(),
+            Arc::default(),
+            namespace,
+        );
         let slots: BTreeSet<u16> = calls.keys.iter().map(|key| slot(key)).collect();
         assert_eq!(slots.len(), 1, "{namespace:?}: {:?}", calls.keys);
     }
     // Different namespaces can be on different nodes.
     let slot_of = |namespace| {
-        slot(&RedisJobBackend::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace).channel)
+        slot(
+            &RedisJobBackend::new(
+                Arc::clone(&backend.0.topology),
+                RuntimeRef::default(),
+                Arc::default(),
+                namespace,
+            )
+            .channel,
+        )
     };
     assert_ne!(slot_of("lock:"), slot_of("shop:"));
 }
