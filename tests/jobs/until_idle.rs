@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use lock_runtime::jobs::{JobState, Report};
-use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, each_backend, on_each_server, poll_until, spawn, within};
+use lock_tests::{
+    Backend, Fixture, Proxy, TIMEOUT, each_backend, eventually, on_each_server, poll_until, spawn, within,
+};
 use tokio::time::sleep;
 
 use crate::functions;
 use crate::support::{
-    Action, Shop, WorkerTask, counts, fail, get_job, hold, ms, old_worker, until_postponed, until_unsupported,
+    Action, BELOW_POLL_INTERVAL, Shop, WorkerTask, counts, fail, get_job, hold, ms, old_worker, until_postponed,
+    until_unsupported,
 };
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -171,4 +174,20 @@ async fn report_lists_job_that_dies_because_no_worker_can_run_it() {
         );
         sleep(DAY).await;
     }
+}
+
+#[tokio::test]
+async fn retry_wakes_worker_for_job_whose_next_attempt_is_an_hour_away() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let failing = locks.queue().enqueue(fail_for_an_hour(1)).await.unwrap();
+        let worker = shop.work(fixture.another_manager());
+        for attempts in [1, 2] {
+            let has_failed = async || get_job(locks, failing).await.attempts_made() == attempts;
+            eventually("the attempt fails", BELOW_POLL_INTERVAL, has_failed).await;
+            assert!(locks.queue().retry(failing).await.unwrap());
+        }
+        worker.stop().await;
+    })
+    .await;
 }

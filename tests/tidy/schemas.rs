@@ -26,6 +26,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (30, "6980bf001271b96f"),
     (31, "7a41771b4701f3e0"),
     (32, "a4a6a505e00ec182"),
+    (33, "87d10a70a52ed017"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

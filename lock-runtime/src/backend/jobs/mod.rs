@@ -515,7 +515,7 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately.
-    /// Returns true if it was dead.
+    /// A job that waits for its next attempt only becomes due. Returns false for any other job.
     ///
     /// `request` is an idempotency key, so a duplicate request cannot revive the job a second time.
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;

@@ -44,7 +44,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 32,
+    version: 33,
     sql: SCHEMA,
 };
 

@@ -322,15 +322,17 @@ impl Queue {
             .await
     }
 
-    /// Moves a dead letter back into the queue, so that a worker runs it again. Returns true if
-    /// there was a dead letter with this ticket.
+    /// Lets a job that has failed run again now. Returns false, and changes nothing, unless the job
+    /// is in one of these states:
     ///
-    /// The job runs after all jobs that are already enqueued for its lock. Its attempt count is
-    /// reset to zero.
+    /// - [`JobState::Dead`]: it runs after all jobs that are already enqueued for its lock. Its
+    ///   count of attempts is reset to zero.
+    /// - [`JobState::Retrying`]: its next attempt is due at once. It keeps its place and its count
+    ///   of attempts.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
-    /// let was_dead = locks.queue().retry(ticket).await?;
+    /// let runs_again = locks.queue().retry(ticket).await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -107,7 +107,25 @@ pub(in crate::backend) async fn retried_dead_letter_gets_all_attempts_back(fixtu
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
 }
 
-pub(in crate::backend) async fn only_dead_letter_is_retried(fixture: StoreFixture) {
+pub(in crate::backend) async fn retry_ends_backoff_and_keeps_place_and_attempts(fixture: StoreFixture) {
+    let id = fixture.due("a").await;
+    let behind = fixture.due("a").await;
+    fixture.settle(&fixture.lease_one().await, again(LONG)).await;
+    assert!(!fixture.retry(behind).await);
+    assert!(fixture.retry(id).await);
+    assert_eq!(fixture.counts().await, [2, 0, 0, 0]);
+    assert_eq!(fixture.record(id).await.error.as_deref(), Some("not yet"));
+    let leased = fixture.lease_due(5).await;
+    assert_eq!((leased_ids(&leased), leased[0].attempts_made), (vec![id], 1));
+}
+
+pub(in crate::backend) async fn due_running_or_scheduled_job_is_not_retried(fixture: StoreFixture) {
+    let due = DueTime {
+        after_ms: 3_600_000,
+        at_ms: 0,
+    };
+    let scheduled = fixture.stored(NewJob { due, ..call("b") }).await;
+    assert!(!fixture.retry(scheduled).await);
     let dead = fixture.dead("a").await;
     assert!(fixture.retry(dead).await);
     assert!(!fixture.retry(dead).await, "it waits");

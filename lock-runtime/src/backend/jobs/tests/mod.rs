@@ -367,7 +367,8 @@ macro_rules! conformance {
                 job_with_expired_lease_is_cancelled
                 retried_dead_letter_goes_last_in_its_group
                 retried_dead_letter_gets_all_attempts_back
-                only_dead_letter_is_retried
+                retry_ends_backoff_and_keeps_place_and_attempts
+                due_running_or_scheduled_job_is_not_retried
                 dead_letters_are_retried_in_order_of_death
                 purge_deletes_only_dead_letters
                 sweep_respects_limit

@@ -347,10 +347,28 @@ impl JobTable {
     }
 
     pub(super) fn retry(&mut self, id: Uuid, now: u64) -> bool {
-        let Some(&JobPhase::Dead { since }) = self.phase(id) else {
+        match self.phase(id) {
+            Some(JobPhase::Dead { .. }) => self.requeue(id, now),
+            Some(JobPhase::Waiting { .. }) => self.end_backoff(id, now),
+            _ => false,
+        }
+    }
+
+    /// Returns false if the waiting job is due already.
+    fn end_backoff(&mut self, id: Uuid, now: u64) -> bool {
+        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.due > now) else {
             return false;
         };
-        self.dead.remove(&since);
+        self.waiting.remove(&(job.due, id));
+        job.due = now;
+        self.waiting.insert((now, id));
+        // Only the first job of a group can have failed.
+        self.make_head(id, now);
+        true
+    }
+
+    fn requeue(&mut self, id: Uuid, now: u64) -> bool {
+        self.leave_phase(id);
         let Some(job) = self.jobs.remove(&id) else {
             return false;
         };

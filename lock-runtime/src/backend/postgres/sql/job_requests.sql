@@ -21,7 +21,7 @@ BEGIN
   WHEN 'list_group' THEN
     RETURN list_group(group_name(queue, queue || (request->>'key')), (request->'limit')::bigint, clock);
   WHEN 'cancel', 'cancel_waiting', 'withdraw' THEN RETURN cancel_job(request, queue);
-  WHEN 'retry' THEN RETURN retry_dead_job(request, clock);
+  WHEN 'retry' THEN RETURN retry_job(request, clock);
   WHEN 'sweep_dead' THEN RETURN sweep_dead_jobs(request, queue, clock);
   WHEN 'sign_off' THEN PERFORM sign_off(queue, request->>'worker_id', clock);
   WHEN 'announce' THEN PERFORM notify('jobs ' || queue, left(request->>'change', 1000));
@@ -197,18 +197,29 @@ BEGIN
   RETURN to_jsonb(outcome);
 END $$;
 
--- Returns whether this request has put a dead letter back into the queue.
-CREATE OR REPLACE FUNCTION distributed_lock.retry_dead_job(request jsonb, clock timestamptz)
+-- Puts a dead letter back into the queue, or makes a job due that waits for its next attempt.
+-- Returns whether this request has done either.
+CREATE OR REPLACE FUNCTION distributed_lock.retry_job(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   j distributed_lock.job := requested_job(request);
 BEGIN
-  -- Remember the request's id, so that a resent request does not retry a job that has died again
-  -- in the meantime.
-  IF j.state = 'dead' AND get_value('job retry', request->>'request') IS NULL THEN
-    PERFORM append(j.id, clock), set_value('job retry', request->>'request', '', '1 minute');
+  -- Ignore a resent request. Otherwise it would retry a job that has failed again in the meantime.
+  IF get_value('job retry', request->>'request') IS NOT NULL THEN
+    RETURN 'true';
+  ELSIF j.state = 'dead' THEN
+    PERFORM append(j.id, clock);
+  ELSIF j.state = 'waiting' AND j.due_at > clock THEN
+    -- For a parked job, `ready_at` is the end of its job lease.
+    UPDATE job SET state_at = clock, due_at = clock,
+      ready_at = CASE WHEN is_first AND token IS NULL THEN clock ELSE ready_at END
+    WHERE id = j.id;
+    PERFORM announce_due(j.namespace) WHERE j.is_first;
+  ELSE
+    RETURN 'false';
   END IF;
-  RETURN to_jsonb(get_value('job retry', request->>'request') IS NOT NULL);
+  PERFORM set_value('job retry', request->>'request', '', '1 minute');
+  RETURN 'true';
 END $$;
 
 -- Retries or deletes some of the dead letters up to `until_ms`, and returns their number.
