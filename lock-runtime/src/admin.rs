@@ -232,3 +232,8 @@ pub async fn counts_and_time(queue: &Queue) -> Result<(QueueCounts, u64), LockEr
 pub async fn purge_at(queue: &Queue, now: u64, older_than: Duration) -> Result<u64, LockError> {
     queue.sweep_dead_at(now, DeadJobAction::Forget, older_than).await
 }
+
+/// Like [`Queue::retry_all`], at the time `now` that [`counts_and_time`] returned.
+pub async fn retry_all_at(queue: &Queue, now: u64) -> Result<u64, LockError> {
+    queue.sweep_dead_at(now, DeadJobAction::Retry, Duration::ZERO).await
+}

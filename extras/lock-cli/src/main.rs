@@ -150,14 +150,17 @@ impl OperatorCommand {
 
 #[derive(Debug, Subcommand)]
 enum QueueChange {
-    /// Retry one dead letter, or all of them
+    /// Retry a dead letter or all of them, or run the next attempt of a retrying job now
     Retry {
-        /// The ticket of the dead letter, as `queue` shows it
+        /// The ticket of the job, as `queue` shows it
         #[arg(required_unless_present = "all")]
         ticket: Option<Ticket>,
         /// Retry all dead letters
         #[arg(long, conflicts_with = "ticket")]
         all: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// Delete a job or a dead letter, or all waiting jobs. A running job is left alone
     #[command(group = clap::ArgGroup::new("jobs").args(["ticket", "all"]).required(true))]

@@ -198,12 +198,30 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
         queues.insert(name, queue);
     }
     match change {
-        QueueChange::Retry { ticket, .. } => {
-            let retry = async |_: &str, queue: &Queue| match ticket {
-                Some(ticket) => queue.retry(ticket).await.map(u64::from),
-                None => queue.retry_all().await,
+        QueueChange::Retry {
+            ticket: Some(ticket), ..
+        } => {
+            let retry = async |_: &str, queue: &Queue| queue.retry(ticket).await.map(u64::from);
+            let exit = change_each(&queues, "retried", as_json, retry).await?;
+            if exit == Exit::NothingDone {
+                eprintln!("{}", why_not_retried(server, &queues, ticket).await?);
+            }
+            Ok(exit)
+        }
+        QueueChange::Retry { ticket: None, yes, .. } => {
+            let question = "Run all of them again?";
+            let Some(times) = confirm_sweep(server, &queues, "retry the dead letters", question, yes).await? else {
+                return Ok(Exit::NothingDone);
             };
-            change_each(&queues, "retried", as_json, retry).await
+            let retry = async |name: &str, queue: &Queue| admin::retry_all_at(queue, times[name]).await;
+            let exit = change_each(&queues, "retried", as_json, retry).await?;
+            if exit == Exit::NothingDone {
+                eprintln!(
+                    "there are no dead letters {server}; to run the next attempt of a retrying job now, write \
+                     `queue retry TICKET`"
+                );
+            }
+            Ok(exit)
         }
         QueueChange::Cancel {
             ticket: Some(ticket), ..
@@ -227,14 +245,9 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
             };
             change_each(&queues, "deleted", as_json, cancel).await
         }
-        QueueChange::Purge { older_than, yes: true } => {
-            change_each(&queues, "deleted", as_json, async |_, queue| {
-                queue.purge(older_than).await
-            })
-            .await
-        }
-        QueueChange::Purge { older_than, yes: false } => {
-            let Some(times) = confirm_purge(server, &queues, older_than).await? else {
+        QueueChange::Purge { older_than, yes } => {
+            let question = purge_question(older_than);
+            let Some(times) = confirm_sweep(server, &queues, "delete the dead letters", &question, yes).await? else {
                 return Ok(Exit::NothingDone);
             };
             let purge = async |name: &str, queue: &Queue| admin::purge_at(queue, times[name], older_than).await;
@@ -283,17 +296,44 @@ async fn cancel(queue: &Queue, ticket: Ticket) -> Result<u64, LockError> {
     Ok(u64::from(result == Cancellation::Cancelled))
 }
 
-/// Asks whether to delete the dead letters. Returns `None` if the operator declines.
-///
-/// Otherwise returns, for each namespace, the server time at which its dead letters were counted.
-/// The purge uses that time as "now", so it does not delete jobs that die while the prompt is open.
-async fn confirm_purge(
+async fn why_not_retried(
     server: &Server,
     queues: &BTreeMap<String, Queue>,
-    older_than: Duration,
+    ticket: Ticket,
+) -> Result<String, LockError> {
+    for queue in queues.values() {
+        let Some(job) = queue.get(ticket).await? else {
+            continue;
+        };
+        let reason = match job.state() {
+            Due => "the job is due already; `queue` shows what it waits for",
+            Running => "the job is running",
+            Scheduled => "the job is scheduled, and has not failed; to run it now, cancel it and enqueue it again",
+            Unsupported => "no worker can run the job; `queue` shows why, and it runs as soon as one can",
+            _ => "the job has failed just now; run the command again",
+        };
+        return Ok(reason.to_owned());
+    }
+    Ok(format!("there is no such job {server}; it may have ended"))
+}
+
+/// Asks `question` about the dead letters, unless `yes` is set. Returns `None` if the operator
+/// declines. `action` completes the hint "pass `--yes` to …".
+///
+/// Otherwise returns, for each namespace, the server time at which its dead letters were counted.
+/// The change uses that time as "now", so it leaves out jobs that die while the prompt is open.
+async fn confirm_sweep(
+    server: &Server,
+    queues: &BTreeMap<String, Queue>,
+    action: &str,
+    question: &str,
+    yes: bool,
 ) -> Result<Option<BTreeMap<String, u64>>, CliError> {
-    confirm::require_terminal("delete the dead letters")?;
-    let (mut times, mut dead) = (BTreeMap::new(), Vec::new());
+    if !yes {
+        confirm::require_terminal(action)?;
+    }
+    let mut times = BTreeMap::new();
+    let mut dead = Vec::new();
     for (name, queue) in queues {
         let (counts, now) = admin::counts_and_time(queue).await?;
         times.insert(name.clone(), now);
@@ -301,18 +341,16 @@ async fn confirm_purge(
             dead.push(format!("{} in the namespace {name:?}", counts.dead));
         }
     }
-    let which = if older_than.is_zero() {
-        "all of them".to_owned()
-    } else {
-        let limit = humantime::format_duration(older_than);
-        format!("those that died more than {limit} ago")
-    };
-    let question = format!(
-        "{} has dead letters ({}). Permanently delete {which}?",
-        server.url,
-        dead.join(", ")
-    );
-    Ok((dead.is_empty() || confirm::ask(&question)?).then_some(times))
+    let question = format!("{} has dead letters ({}). {question}", server.url, dead.join(", "));
+    Ok((yes || dead.is_empty() || confirm::ask(&question)?).then_some(times))
+}
+
+fn purge_question(older_than: Duration) -> String {
+    if older_than.is_zero() {
+        return "Permanently delete all of them?".to_owned();
+    }
+    let limit = humantime::format_duration(older_than);
+    format!("Permanently delete those that died more than {limit} ago?")
 }
 
 fn count_unfinished(counts: &QueueCounts) -> u64 {

@@ -54,7 +54,7 @@ async fn release_and_retry_find_the_namespace_on_postgres() {
         .unwrap();
     dead_letter(&locks, 7).await;
     assert!(run(&url, &["queue"]).output.contains("the mail server refuses 7"));
-    assert_eq!(run(&url, &["queue", "retry", "--all"]).code, 0);
+    assert_eq!(run(&url, &["queue", "retry", "--all", "--yes"]).code, 0);
     assert_eq!(locks.queue().counts().await.unwrap().due, 1);
     let guard = locks.lock("order:1").acquire().await.unwrap();
     assert_eq!(run(&url, &["release", "order:1", "--yes"]).code, 0);
@@ -488,6 +488,36 @@ async fn queue_command_shows_retries_cancels_and_purges_dead_letters() {
         assert_eq!(locks.queue().counts().await.unwrap().dead, dead, "{arguments:?}");
     }
     assert_eq!(locks.queue().counts().await.unwrap().due, 1, "the first one runs again");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_all_asks_and_retries_only_what_the_operator_has_seen() {
+    let (server, database) = (RedisServer::start(), TestDatabase::new());
+    for url in [server.url(), database.url()] {
+        let locks = LockManager::connect(&url).await.unwrap();
+        let state = async |ticket| locks.queue().get(ticket).await.unwrap().unwrap().state().name();
+        let without_any = run(&url, &["queue", "retry", "--all", "--yes"]);
+        assert!(without_any.errors.contains("no dead letters"), "{without_any:?}");
+        let old = dead_letter(&locks, 1).await;
+        assert_eq!(run(&url, &["queue", "retry", "--all"]).code, 2);
+        let prompt = Prompt::start(&url, "queue retry --all");
+        let question = &prompt.question;
+        assert!(question.contains("(1 in the namespace \"lock:\""), "{question}");
+        assert_eq!(prompt.answer("n"), 1);
+        assert_eq!(state(old).await, "dead");
+
+        let prompt = Prompt::start(&url, "queue retry --all");
+        let new = dead_letter(&locks, 2).await;
+        assert_eq!(prompt.answer("y"), 0);
+        assert_eq!([state(old).await, state(new).await], ["due", "dead"]);
+        for (ticket, reason) in [
+            (&*old.to_string(), "due already"),
+            ("3f0e3c4e-8f6b-4d0e-9d4e-5a4c1c1d2b3a", "no such job"),
+        ] {
+            let output = run(&url, &["queue", "retry", ticket]);
+            assert!(output.code == 1 && output.errors.contains(reason), "{output:?}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
