@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::sqlite_store::SqliteStore;
-use lock_tests::{RedisServer, TIMEOUT, eventually, spawn, within};
+use lock_tests::{RedisServer, Server, TIMEOUT, eventually, spawn, within};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -213,6 +213,34 @@ async fn worker_reports_job_counts_by_state() {
     drop(stop);
     within(TIMEOUT, "the worker's end", worker).await.unwrap().unwrap();
     assert!(value("queue_jobs", "state=\"dead\"").is_nan(), "nobody counts any more");
+
+    // This is part of the same test, because all workers of a process share the gauges.
+    locks.queue().enqueue(stored(2)).await.unwrap();
+    server.set_clock_back(Duration::from_secs(3_600));
+    spawn(locks.worker().run());
+    eventually("the job that a wrong clock holds up shows", TIMEOUT, async || {
+        let scrape = RECORDER.render();
+        let series = "distributed_lock_queue_oldest_due_age_seconds ";
+        let age = scrape.lines().find_map(|line| line.strip_prefix(series));
+        age.is_some_and(|age| age.parse::<f64>().unwrap() > 3_000.0)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn schedule_that_a_wrong_clock_has_paused_is_overdue() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    LazyLock::force(&RECORDER);
+    let server = RedisServer::start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let start = || spawn(locks.lock("a").name("paused").every(DAY, async |_| Ok::<_, String>(())));
+    let first = start();
+    eventually("a success", TIMEOUT, async || server.has_succeeded("lock:a")).await;
+    first.abort();
+    assert!(first.await.is_err());
+    server.set_clock_back(DAY * 7);
+    start();
+    until("schedule_overdue", r#"lock="paused""#, 1.0).await;
 }
 
 #[tokio::test]

@@ -127,6 +127,8 @@ pub struct Schedule {
     pub is_running: bool,
     /// True if a tick has passed without a success, or has been due for a minute without a run.
     pub is_late: bool,
+    /// True if the job waits because its last tick is in the future.
+    pub is_paused: bool,
     /// The last error since the last success.
     pub error: Option<String>,
 }
@@ -146,6 +148,7 @@ pub async fn schedule(locks: &LockManager, key: Key) -> Result<Option<Schedule>,
     let deadline = Deadline::after(&locks.0.background(&key)?, INSPECT_TIMEOUT);
     let read = async |name: &str| Records::read(&**store, name, &deadline).await;
     let records = locks.request(key.clone(), read).await?;
+    let is_paused = records.time_ahead().is_some();
     let Some(definition) = records.definition else {
         return Ok(None);
     };
@@ -175,6 +178,7 @@ pub async fn schedule(locks: &LockManager, key: Key) -> Result<Option<Schedule>,
         attempts: attempt.count,
         is_running,
         is_late,
+        is_paused,
         error: if attempt.error.is_empty() {
             None
         } else {
@@ -226,6 +230,12 @@ pub async fn unfinished_jobs(queue: &Queue, key: &str, limit: u32) -> Result<(Ve
 pub async fn counts_and_time(queue: &Queue) -> Result<(QueueCounts, u64), LockError> {
     let JobCounts { counts, now } = queue.timed_counts().await?;
     Ok((counts, now))
+}
+
+/// Returns how long a wrong clock holds `job` up, at the time `now` that [`counts_and_time`]
+/// returned.
+pub fn time_ahead(job: &Job, now: u64) -> Option<Duration> {
+    job.record.time_ahead(now)
 }
 
 /// Like [`Queue::purge`], at the time `now` that [`counts_and_time`] returned.

@@ -2,6 +2,10 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+/// A stored time may be this far in the future before it is reported. Clocks are corrected in small
+/// steps, and on a store without a clock, those of the replicas differ.
+pub(crate) const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
+
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

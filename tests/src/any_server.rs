@@ -86,6 +86,10 @@ pub trait Server: Debug + Send + Sync {
 
     /// The number of jobs: waiting, running or dead.
     fn job_count(&self, namespace: &str) -> usize;
+
+    /// Moves the successes of schedules and the times of waiting jobs in the default namespace
+    /// forward, as if the server's clock had been set back.
+    fn set_clock_back(&self, by: Duration);
 }
 
 /// The parameter of a test with [`on_each_server`](crate::on_each_server).
@@ -238,6 +242,22 @@ impl Server for RedisServer {
         let payloads = format!("{namespace}distributed-lock:{{queue:{namespace}}}:payloads");
         self.cli(&["HLEN", &payloads]).parse().unwrap()
     }
+
+    fn set_clock_back(&self, by: Duration) {
+        let script = "local queue = 'lock:distributed-lock:{queue:lock:}:'
+            for _, key in ipairs(redis.call('KEYS', 'lock:distributed-lock:success:*')) do
+              local tick, rest = string.match(redis.call('GET', key), '(%d+)(.*)')
+              redis.call('SET', key, string.format('%.0f', tick + ARGV[1]) .. rest)
+            end
+            for _, id in ipairs(redis.call('ZRANGE', queue .. 'pending', 0, -1)) do
+              local record = cjson.decode(redis.call('HGET', queue .. 'jobs', id))
+              record.stored, record.due = record.stored + ARGV[1], record.due + ARGV[1]
+              redis.call('HSET', queue .. 'jobs', id, cjson.encode(record))
+              redis.call('ZADD', queue .. 'pending', record.due, id)
+              redis.call('ZADD', queue .. 'heads', 'XX', record.due, id)
+            end";
+        self.cli(&["EVAL", script, "0", &by.as_millis().to_string()]);
+    }
 }
 
 /// The rows of the leases that have not expired.
@@ -370,6 +390,17 @@ impl Server for PostgresServer {
             &format!("SELECT id FROM distributed_lock.job WHERE namespace = '{namespace}'"),
         )
         .len()
+    }
+
+    fn set_clock_back(&self, by: Duration) {
+        let ms = by.as_millis();
+        self.sql(&format!(
+            "UPDATE distributed_lock.expiring_value
+                SET value = (split_part(value, ' ', 1)::bigint + {ms}) || substr(value, strpos(value, ' '))
+                WHERE kind = 'success';
+            UPDATE distributed_lock.job SET stored_at = stored_at + '{ms} ms', state_at = state_at + '{ms} ms',
+                due_at = due_at + '{ms} ms', ready_at = ready_at + '{ms} ms' WHERE state = 'waiting'"
+        ));
     }
 }
 

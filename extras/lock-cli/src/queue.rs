@@ -41,7 +41,7 @@ const COUNT_TITLES: [&str; 8] = [
 #[derive(Default)]
 pub(crate) struct Overview {
     pub(crate) counts: Vec<(String, QueueCounts)>,
-    /// The namespaces in which a job is overdue and none runs, each with what to tell the operator.
+    /// The namespaces whose jobs are stuck, each with what to tell the operator.
     pub(crate) problems: Vec<(String, String)>,
     /// Failing jobs first, then the oldest.
     pub(crate) unfinished: Vec<Unfinished>,
@@ -58,19 +58,21 @@ impl Overview {
         for name in namespaces {
             let locks = server.in_namespace(&name)?;
             let (queue, mut jobs) = (locks.queue(), BTreeMap::new());
-            let counts = queue.counts().await?;
+            let (counts, now) = admin::counts_and_time(&queue).await?;
             if counts.dead == 0 && counts.scheduled == 0 && count_unfinished(&counts) == 0 {
                 continue;
             }
             // Only the first job of a key can have begun. Asking the server for that job would make
             // Redis walk through all jobs of the key.
             let (mut first_jobs, mut lease_ends) = (BTreeMap::new(), Vec::new());
+            let mut held_up = None;
             for state in [Running, Unsupported, Retrying, Due] {
                 let searched = search(&queue, state, |job| {
                     if job.attempts_made() > 0 || matches!(job.state(), Running | Unsupported) {
                         first_jobs.insert(job.key().as_str().to_owned(), FirstJob::new(&job));
                     }
                     lease_ends.extend(job.lease_expires_at());
+                    held_up = held_up.take().or_else(|| clock_problem(&job, now));
                     // A job that has changed its state meanwhile is found twice.
                     jobs.retain(|(_, _, ticket), _| *ticket != job.ticket());
                     jobs.insert(order(&job), job);
@@ -88,11 +90,12 @@ impl Overview {
                 all.unfinished.push(Unfinished::new(&name, job, holder.as_ref(), first));
             }
             let later = queue.list(Scheduled, 0, MAX_LISTED).await?;
+            let held_up = held_up.or_else(|| later.iter().find_map(|job| clock_problem(job, now)));
             all.scheduled.extend(later.into_iter().map(|job| (name.clone(), job)));
             let letters = queue.list(Dead, 0, MAX_LISTED).await?;
             all.dead.extend(letters.into_iter().map(|job| (name.clone(), job)));
-            all.problems
-                .extend(problem(&counts, &lease_ends).map(|text| (name.clone(), text)));
+            let problem = held_up.or_else(|| problem(&counts, &lease_ends));
+            all.problems.extend(problem.map(|text| (name.clone(), text)));
             all.counts.push((name, counts));
         }
         all.unfinished.sort_by_key(|unfinished| order(&unfinished.job));
@@ -381,6 +384,18 @@ fn problem(counts: &QueueCounts, lease_ends: &[SystemTime]) -> Option<String> {
     Some(format!(
         "a job has been due for {}, and none is running; check that a worker runs, and that the job's lock is free",
         duration(due_for)
+    ))
+}
+
+fn clock_problem(job: &Job, now: u64) -> Option<String> {
+    let ahead = duration(admin::time_ahead(job, now)?);
+    let ticket = job.ticket();
+    let cure = match job.state() {
+        Scheduled => format!("cancel the job {ticket}, and enqueue it again"),
+        _ => format!("to run it now, write `distributed-lock queue retry {ticket}`"),
+    };
+    Some(format!(
+        "a job is held up for {ahead} by a time in the future, because the server's clock was ahead; {cure}"
     ))
 }
 

@@ -13,6 +13,8 @@ use crate::server::{Candidate, Found, Server};
 use crate::{CliError, Exit};
 
 const SCHEDULES_PER_READ: usize = 100;
+const PAUSED: &str = "its last tick is in the future, because the server's clock was ahead; to resume it, run \
+    `distributed-lock forget` with its key";
 
 pub(crate) struct Scheduled {
     namespace: String,
@@ -50,11 +52,12 @@ impl Scheduled {
     /// Returns the rank of the status in a list, and its name.
     fn status(&self) -> (u8, &'static str) {
         match &self.schedule {
-            Schedule { error: Some(_), .. } => (0, "failing"),
-            Schedule { is_late: true, .. } => (1, "late"),
-            Schedule { is_running: true, .. } => (2, "running"),
-            Schedule { last_success: None, .. } => (3, "new"),
-            _ => (4, "ok"),
+            Schedule { is_paused: true, .. } => (0, "paused"),
+            Schedule { error: Some(_), .. } => (1, "failing"),
+            Schedule { is_late: true, .. } => (2, "late"),
+            Schedule { is_running: true, .. } => (3, "running"),
+            Schedule { last_success: None, .. } => (4, "new"),
+            _ => (5, "ok"),
         }
     }
 
@@ -94,6 +97,9 @@ impl Scheduled {
             0 => {}
             1 => print_line("  1 tick has passed without a success since then")?,
             ticks => print_line(format!("  {ticks} ticks have passed without a success since then"))?,
+        }
+        if schedule.is_paused {
+            print_line(format!("The job is paused: {PAUSED}"))?;
         }
         if let (Some(error), Some(tick)) = (&schedule.error, schedule.tick) {
             print_line(format!("Last error: {}", printable(error)))?;
@@ -145,6 +151,9 @@ pub(crate) async fn list(server: &Server, as_json: bool) -> Result<Exit, CliErro
             "LAST ERROR",
         ];
         Table::new(titles).print(all.iter().map(Scheduled::row))?;
+        for paused in all.iter().filter(|scheduled| scheduled.schedule.is_paused) {
+            print_line(format!("\nProblem with {:?}: {PAUSED}", paused.key))?;
+        }
     }
     Ok(Exit::Success)
 }

@@ -31,9 +31,6 @@ use crate::options::CallOptions;
 use crate::telemetry;
 use crate::telemetry::metrics::OverdueGauge;
 
-/// On a store without a clock, the replicas' clocks may differ by this much without a warning.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
-
 const INTERRUPTED: &str =
     "the run has no result: its process was killed, its future was dropped, or its lease was lost";
 
@@ -136,9 +133,15 @@ impl Recorder {
         let until_next_tick = Duration::from_millis(next_ms - now_ms);
         let next_tick = self.now().plus(until_next_tick);
 
-        self.warn_of_future_tick(&records);
+        let time_ahead = records.time_ahead();
+        if let Some(ahead) = time_ahead
+            && self.clock_warnings.is_due(self.now())
+        {
+            telemetry::tick_in_future(&self.key, self.context.redact_keys, millis(ahead));
+        }
         let is_paused = records.success.as_ref().is_some_and(|success| success.number > now_ms);
         let next = if is_paused {
+            self.overdue.set(time_ahead.is_some());
             Next::Sleep(Reason::Paused, until_next_tick)
         } else {
             // Restore the success before the definition, or a new replica would catch up on the
@@ -156,7 +159,8 @@ impl Recorder {
                 attempt: &records.attempt,
                 attempt_ms: records.attempt_ms,
             });
-            self.overdue.set(!matches!(next, Next::Sleep(Reason::Done, _)));
+            self.overdue
+                .set(time_ahead.is_some() || !matches!(next, Next::Sleep(Reason::Done, _)));
             next
         };
         Ok(Check {
@@ -164,14 +168,6 @@ impl Recorder {
             last_attempt: records.attempt,
             next_tick,
         })
-    }
-
-    fn warn_of_future_tick(&mut self, records: &Records) {
-        let success_ms = records.success.as_ref().map_or(0, |success| success.number);
-        let ahead_ms = success_ms.max(records.attempt.tick_ms).saturating_sub(records.now_ms);
-        if ahead_ms > millis(MAX_CLOCK_SKEW) && self.clock_warnings.is_due(self.now()) {
-            telemetry::tick_in_future(&self.key, self.context.redact_keys, ahead_ms);
-        }
     }
 
     /// Writes the success that this replica knows of if the server is behind, and otherwise adopts

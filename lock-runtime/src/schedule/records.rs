@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::attempt::Attempt;
 use crate::backend::{BackendResult, Record, RecordBackend, retry_transient};
 use crate::background::runtime::Deadline;
+use crate::duration::MAX_CLOCK_SKEW;
 
 /// The server keeps the records of a job for two periods plus this duration, so that operators can
 /// see when a job stopped running.
@@ -39,5 +40,13 @@ impl Records {
             attempt,
             attempt_ms: stored.map_or(0, |record| record.written_ms),
         })
+    }
+
+    /// Returns how far the last tick is in the future, if a wrong clock has put it there. The job
+    /// is paused until then.
+    pub(crate) fn time_ahead(&self) -> Option<Duration> {
+        let success_ms = self.success.as_ref().map_or(0, |success| success.number);
+        let ahead = Duration::from_millis(success_ms.max(self.attempt.tick_ms).saturating_sub(self.now_ms));
+        (ahead > MAX_CLOCK_SKEW).then_some(ahead)
     }
 }

@@ -8,6 +8,7 @@
 )]
 
 mod browser;
+mod clock;
 mod commands;
 mod page;
 #[cfg(target_os = "linux")]

@@ -376,12 +376,31 @@ pub(crate) struct JobRecord {
     pub(crate) at: u64,
     pub(crate) attempts_made: u32,
     pub(crate) max_attempts: u32,
+    /// The delay before the first retry.
+    pub(crate) delay: Duration,
     /// The owner label of the worker that runs the job.
     pub(crate) worker: Option<String>,
     /// The name of the `FailureReason`, if the job is unsupported or dead.
     pub(crate) cause: Option<String>,
     /// The error of the last attempt.
     pub(crate) error: Option<String>,
+}
+
+#[cfg(any(feature = "__admin", feature = "__metrics"))]
+impl JobRecord {
+    /// Returns for how long the job is held up, if the store's clock was ahead when its time was
+    /// written, and is now at `now`.
+    pub(crate) fn time_ahead(&self, now: u64) -> Option<Duration> {
+        let until = |time: u64| Duration::from_millis(time.saturating_sub(now));
+        let ahead = match self.state {
+            JobState::Scheduled => until(self.stored),
+            JobState::Retrying if self.error.is_none() => until(self.at),
+            // Jitter can double the delay of a retry.
+            JobState::Retrying => until(self.at).saturating_sub(MAX_RETRY_DELAY.max(self.delay).saturating_mul(2)),
+            JobState::Due | JobState::Running | JobState::Unsupported | JobState::Dead => Duration::ZERO,
+        };
+        (ahead > crate::duration::MAX_CLOCK_SKEW).then_some(ahead)
+    }
 }
 
 /// The first jobs of a group. A group is all jobs that need the same lock.

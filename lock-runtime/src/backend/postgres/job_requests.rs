@@ -216,6 +216,7 @@ impl Job {
             at: self.state_us / 1_000,
             attempts_made: self.tried,
             max_attempts: self.attempts,
+            delay: Duration::from_millis(self.delay_ms?),
             worker: self.worker,
             cause: self.cause,
             error: self.error,

@@ -51,7 +51,7 @@ pub enum JobOutcome {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
-    record: JobRecord,
+    pub(crate) record: JobRecord,
     key: Key,
     function: Option<String>,
     arguments: String,

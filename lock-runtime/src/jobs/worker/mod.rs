@@ -412,7 +412,9 @@ async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>,
         interval.tick().await;
         let was_idle = !*is_busy.borrow_and_update();
         // Ignore errors: the worker's poll loop logs outages.
-        if let Ok(counts) = context.manager.queue().counts().await {
+        let queue = context.manager.queue();
+        if let Ok(crate::backend::jobs::JobCounts { counts, now }) = queue.timed_counts().await {
+            let oldest_due = counts.oldest_due.max(time_ahead(&queue, counts.retrying, now).await);
             // These counts must be in the order of `metrics::QUEUE_STATES`.
             let jobs = [
                 counts.due,
@@ -422,13 +424,21 @@ async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>,
                 counts.dead,
                 counts.scheduled,
             ];
-            crate::telemetry::metrics::queue(Some((jobs, counts.oldest_due.unwrap_or_default())));
+            crate::telemetry::metrics::queue(Some((jobs, oldest_due.unwrap_or_default())));
         }
         // Such a backend announces each change, and the worker then polls.
         if never_polls && was_idle {
             drop(is_busy.changed().await);
         }
     }
+}
+
+/// Returns how long a wrong clock holds up the last of the `retrying` jobs. That job would be due
+/// otherwise, and nothing else would show it.
+#[cfg(feature = "__metrics")]
+async fn time_ahead(queue: &crate::jobs::inspect::queue::Queue, retrying: u64, now: u64) -> Option<Duration> {
+    let last = queue.list(crate::backend::jobs::JobState::Retrying, retrying.checked_sub(1)?, 1);
+    last.await.ok()?.first()?.record.time_ahead(now)
 }
 
 #[cfg(not(feature = "__metrics"))]

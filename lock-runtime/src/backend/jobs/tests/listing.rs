@@ -16,6 +16,7 @@ pub(in crate::backend) async fn job_is_found_in_every_state(fixture: StoreFixtur
         at: record.at,
         attempts_made: 0,
         max_attempts: 5,
+        delay: Duration::ZERO,
         worker: None,
         cause: None,
         error: None,

@@ -74,6 +74,7 @@ impl JobTable {
             at,
             attempts_made: job.attempts_made,
             max_attempts: job.max_attempts,
+            delay: job.delay,
             worker,
             cause: job.cause.clone(),
             error: job.error.clone(),

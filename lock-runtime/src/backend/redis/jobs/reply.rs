@@ -173,6 +173,7 @@ fn record(reply: &Value) -> Option<JobRecord> {
         at: number(at)?,
         attempts_made: count("tried")?,
         max_attempts: count("attempts")?,
+        delay: Duration::from_millis(record["delay"].as_u64()?),
         worker: text("worker"),
         cause: text("cause").or_else(|| text("unsupported")),
         error: text("error"),
