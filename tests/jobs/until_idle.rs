@@ -191,3 +191,31 @@ async fn retry_wakes_worker_for_job_whose_next_attempt_is_an_hour_away() {
     })
     .await;
 }
+
+#[on_each_server]
+#[tokio::test]
+async fn waiting_worker_lists_jobs_only_after_a_change(backend: Backend) {
+    let server = backend.start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    locks.queue().enqueue(fail_for_an_hour(1)).await.unwrap();
+    assert_eq!(drain(&shop, &locks).await.failures().len(), 1);
+    let elsewhere = shop.enqueue_free(2, "elsewhere", Action::Gate).await.to_string();
+    let other = shop.work(&locks);
+    shop.until_running(1).await;
+
+    let proxy = Proxy::to(&*server);
+    let watched = LockManager::connect(proxy.url()).await.unwrap();
+    let mut idle = Box::pin(drain(&shop, &watched));
+    // Only a list of jobs names their state, and a worker's metrics list no running ones.
+    let lists = || proxy.requests_with("running\"") + proxy.requests_with("\nrunning\r");
+    let looks = async |count| {
+        let has_looked = async || proxy.requests_with(&elsewhere) >= count;
+        eventually("the worker looks at the job", TIMEOUT, has_looked).await;
+    };
+    poll_until(&mut idle, looks(10)).await;
+    assert_eq!(lists(), 1);
+    shop.open_gate(1);
+    assert_eq!(idle.await.done(), 0);
+    other.stop().await;
+}

@@ -5,32 +5,66 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use uuid::Uuid;
 
 use super::execute::{SUSPECT_ERROR, WorkerContext};
 use crate::backend::BackendResult;
-use crate::backend::jobs::{JobRecord, JobState, WORKER_STOPPED};
+use crate::backend::jobs::{FindReply, JobRecord, JobState, QueueCounts, WORKER_STOPPED};
 use crate::jobs::client::JobClient;
 
 /// How often to look whether other workers have finished their jobs.
 const INTERVAL: Duration = Duration::from_millis(100);
 const JOBS_PER_PAGE: u32 = 1_000;
 
+/// What a look at the queue has found.
+#[derive(Clone, Copy)]
+enum Finding {
+    Idle,
+    /// This worker could run the job `id`. `counts` are from before it was found.
+    Job {
+        id: Uuid,
+        state: JobState,
+        counts: QueueCounts,
+    },
+    /// The queue has changed during the look.
+    Changed,
+}
+
 /// Returns when no job that this worker can run is due, running or waiting for its lock.
 pub(super) async fn until_idle(context: Arc<WorkerContext>, client: JobClient) {
     let mut is_busy = context.is_busy.subscribe();
+    let mut last = Finding::Changed;
     loop {
         // This cannot fail, because `context` has the sender.
         drop(is_busy.wait_for(|is_busy| !is_busy).await);
-        match is_idle(&context, &client).await {
-            Ok(true) => return,
-            Ok(false) => {}
+        match look(&context, &client, last).await {
+            Ok(Finding::Idle) => return,
+            Ok(finding) => last = finding,
             Err(failure) => client.record_failure(&failure),
         }
         drop(timeout(INTERVAL, is_busy.changed()).await);
     }
 }
 
-async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<bool> {
+/// Lists the jobs only if the `last` finding may be out of date, because the lists can be large.
+async fn look(context: &WorkerContext, client: &JobClient, last: Finding) -> BackendResult<Finding> {
+    if let Finding::Job { id, state, counts } = last
+        && let FindReply::Job(job) = client.request(move |store, timeout| store.find(id, timeout)).await?
+        && job.state == state
+        && !is_retry(context, &job)
+        // Only a due job can be behind another, whose failure would block it.
+        && (state != JobState::Due || count(client).await? == counts)
+    {
+        return Ok(last);
+    }
+    list(context, client).await
+}
+
+async fn list(context: &WorkerContext, client: &JobClient) -> BackendResult<Finding> {
+    let counts = count(client).await?;
+    if unfinished(counts) == 0 {
+        return Ok(Finding::Idle);
+    }
     // `Due` comes last, because a job in any other state blocks the due jobs of its key.
     let states = [
         JobState::Retrying,
@@ -50,9 +84,11 @@ async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<b
                 break;
             }
             for job in page {
-                let is_retry = state == JobState::Retrying && has_failed(&job) && !context.has_postponed(job.id);
                 match context.check(&job.payload) {
-                    Ok(()) if !is_retry && !blocked_keys.contains(&job.group) => return Ok(false),
+                    Ok(()) if !is_retry(context, &job) && !blocked_keys.contains(&job.group) => {
+                        let id = job.id;
+                        return Ok(Finding::Job { id, state, counts });
+                    }
                     Err(reason) if matches!(state, JobState::Unsupported | JobState::Due) => {
                         context.record_not_run(job.id, &job.group, &job.payload, &reason);
                     }
@@ -66,8 +102,27 @@ async fn is_idle(context: &WorkerContext, client: &JobClient) -> BackendResult<b
         }
     }
     // The lists miss a job that changes its state between two of them. The counts do not.
-    let counts = client.request(|store, timeout| store.count(timeout)).await?.counts;
-    Ok(counts.retrying + counts.unsupported + counts.running + counts.due <= out_of_reach)
+    if unfinished(count(client).await?) <= out_of_reach {
+        Ok(Finding::Idle)
+    } else {
+        Ok(Finding::Changed)
+    }
+}
+
+/// Returns the counts without their age, so that they are equal while no job changes.
+async fn count(client: &JobClient) -> BackendResult<QueueCounts> {
+    let mut counts = client.request(|store, timeout| store.count(timeout)).await?.counts;
+    counts.oldest_due = None;
+    Ok(counts)
+}
+
+fn unfinished(counts: QueueCounts) -> u64 {
+    counts.retrying + counts.unsupported + counts.running + counts.due
+}
+
+/// Returns true if the job waits for its next attempt, which this worker does not wait for.
+fn is_retry(context: &WorkerContext, job: &JobRecord) -> bool {
+    job.state == JobState::Retrying && has_failed(job) && !context.has_postponed(job.id)
 }
 
 /// Returns false if a retrying job only takes turns, or has only lost its worker.
