@@ -47,3 +47,21 @@ fn forked_child_gets_errors_with_store() {
     let folder = tempfile::tempdir().unwrap();
     fork(folder.path().join("locks.db").to_str().unwrap(), || 0);
 }
+
+#[cfg(feature = "fast-rng")]
+#[on_each_server]
+#[test]
+fn forked_children_get_different_owner_tokens_and_job_ids(backend: Backend) {
+    let server = backend.start();
+    let mut command = process::command(env!("CARGO_BIN_EXE_test-child"));
+    command.args(["fork-twice", &server.url()]);
+    let mut process = Piped::spawn(command);
+    let [first, second] = [process.line(), process.line()];
+    let id = first.strip_suffix(" true").unwrap();
+    assert_eq!(
+        second,
+        format!("{id} false"),
+        "uuid repeats itself, but the lock is held"
+    );
+    assert_eq!(server.job_count("lock:"), 2);
+}

@@ -45,6 +45,17 @@ fn only_the_redis_backend_names_the_redis_crate() {
 }
 
 #[test]
+fn ids_come_from_the_operating_system() {
+    let mut files = files("lock-runtime/src", ".rs");
+    files.retain(|file| !file.path.contains("test") && !file.path.ends_with("/random.rs"));
+    let findings = files.iter().flat_map(|file| {
+        let lines = file.code().filter(|(_, line)| line.contains("new_v4"));
+        lines.map(|(number, line)| at(file, number, line))
+    });
+    assert_none("call `random_id`", findings);
+}
+
+#[test]
 fn redis_client_does_not_use_lock_types() {
     let files = files("lock-runtime/src/backend/redis/client", ".rs");
     assert!(files.len() > 5, "nothing was read");

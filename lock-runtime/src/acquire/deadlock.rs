@@ -27,9 +27,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select_all};
 use tokio::sync::{Notify, watch};
-use uuid::Uuid;
 
 use crate::backend::{NewRecord, REPLY_TIMEOUT, Record, RecordBackend, RecordKind};
+use crate::background::random::random_id;
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::ManagerContext;
 use crate::hold::nesting;
@@ -225,7 +225,7 @@ impl Wait {
         // The waits of one body sort together, so that only one of two bodies has calls that fail.
         let body = held.last().map(|outermost| outermost.inner().claim.value.token);
         Self {
-            id: format!("{}{}", body.unwrap_or_default().simple(), Uuid::new_v4().simple()),
+            id: format!("{}{}", body.unwrap_or_default().simple(), random_id().simple()),
             held,
             wanted,
             answered: Mutex::default(),

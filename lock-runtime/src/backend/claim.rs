@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
+use crate::background::random::random_id;
 use crate::key::{Key, Keys};
 use crate::options::LockMode;
 
@@ -27,7 +28,7 @@ impl Claim {
     /// generator, so a forked process or a cloned machine cannot repeat it.
     pub(crate) fn new(keys: Keys, owner: &Arc<str>, function: &'static str) -> Self {
         let mut value = OwnerToken {
-            token: Uuid::new_v4(),
+            token: random_id(),
             owner: Arc::clone(owner),
             function,
             long_hold: None,

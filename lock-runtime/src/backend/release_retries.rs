@@ -506,13 +506,13 @@ mod tests {
     #[test]
     fn recently_released_claims_are_remembered() {
         let retries = ReleaseRetries::default();
-        let ours = Uuid::new_v4();
+        let ours = crate::background::random::random_id();
         let holder = format!("{ours} owner").into_bytes();
         assert!(!retries.is_released(&holder));
         retries.record_released(ours);
         assert!(retries.is_released(&holder) && !retries.is_released(b"a foreign value"));
         for _ in 0..MAX_RELEASED_TOKENS {
-            retries.record_released(Uuid::new_v4());
+            retries.record_released(crate::background::random::random_id());
         }
         assert!(!retries.is_released(&holder));
         assert_eq!(retries.0.released_tokens.lock().len(), MAX_RELEASED_TOKENS);

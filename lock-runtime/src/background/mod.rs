@@ -7,6 +7,7 @@ pub(crate) mod fork;
 pub(crate) mod join_all;
 pub(crate) mod latency;
 pub(crate) mod log_throttle;
+pub(crate) mod random;
 pub(crate) mod retry;
 pub(crate) mod runtime;
 pub(crate) mod stalls;

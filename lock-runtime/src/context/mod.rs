@@ -14,6 +14,7 @@ use crate::backend::{Backend, Capabilities, Claim, REPLY_GRACE};
 use crate::background::clock::BootInstant;
 use crate::background::fork::Process;
 use crate::background::log_throttle::LogThrottle;
+use crate::background::random::random_id;
 use crate::context::outage::Outages;
 use crate::context::outage::log::OutageLog;
 use crate::context::shutdown::{Shutdown, ShutdownPhase};
@@ -139,7 +140,7 @@ impl ManagerContext {
 
     /// Creates a claim for a random key, to test whether the server grants locks.
     pub(crate) fn probe_claim(&self) -> Claim {
-        let mut key = Key::from(format!("{RESERVED_PREFIX}probe:{}", Uuid::new_v4()));
+        let mut key = Key::from(format!("{RESERVED_PREFIX}probe:{}", random_id()));
         key.set_namespace(&self.namespace);
         Claim::new(key.into(), &self.owner, "probe")
     }

@@ -6,6 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use uuid::Uuid;
 
+use crate::background::random::random_id;
+
 /// The identifier of a job: a random version 4 UUID.
 ///
 /// `Display`, `FromStr` and serde use the standard UUID format, such as
@@ -26,7 +28,7 @@ pub struct Ticket(pub(crate) Uuid);
 
 impl Ticket {
     pub(crate) fn random() -> Self {
-        Self(Uuid::new_v4())
+        Self(random_id())
     }
 }
 

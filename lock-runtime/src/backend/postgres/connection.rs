@@ -28,6 +28,7 @@ use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
 use crate::backend::net::writes::Writes;
 use crate::backend::{Away, BackendError, BackendErrorKind, BackendResult, Cause, REPLY_TIMEOUT};
+use crate::background::random::random_id;
 
 /// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
@@ -109,7 +110,7 @@ impl Connection {
         let subscribers = Arc::clone(topics);
         let closed = CancellationToken::new();
         let open = closed.clone().drop_guard();
-        let probe = Uuid::new_v4();
+        let probe = random_id();
         let probed = CancellationToken::new();
         let arrived = probed.clone();
         let driver = async move {

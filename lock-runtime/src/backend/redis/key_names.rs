@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::client::hash_slot::{slot, tag_of};
 use crate::backend::RecordKind;
+use crate::background::random::random_id;
 use crate::key::RESERVED_PREFIX;
 
 #[derive(Clone, Copy)]
@@ -97,7 +98,7 @@ impl<'a> KeyNames<'a> {
 
     /// Returns a new, unique name for the channel on which the server announces a manager's grants.
     pub(super) fn granted_channel(self) -> String {
-        format!("{}:{}", self.name("granted"), Uuid::new_v4())
+        format!("{}:{}", self.name("granted"), random_id())
     }
 
     /// The name of a test key, for checking whether all keys are on one server.

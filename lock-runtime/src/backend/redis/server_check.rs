@@ -8,7 +8,6 @@ use futures_util::future::OptionFuture;
 use redis::{Cmd, Pipeline, Value, cmd};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
-use uuid::Uuid;
 
 use super::client::connection::{CommandError, parse_error};
 use super::client::endpoint::{Endpoint, ServerLocator};
@@ -24,6 +23,7 @@ use super::scripts::{DELETE_PROBES, RENEW};
 use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, Away, BackendError, BackendFuture, BackendResult, BoxFuture};
 use crate::background::join_all::join_all;
+use crate::background::random::random_id;
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
 use crate::error::LockError;
@@ -205,7 +205,7 @@ async fn check_scripts_reach_all_keys(
     names: KeyNames<'_>,
     connection: &Multiplexer,
 ) -> BackendResult<()> {
-    let id = Uuid::new_v4();
+    let id = random_id();
     let probes: Vec<String> = (0..PROBES).map(|number| names.probe(id, number)).collect();
     let mut commands = Pipeline::new();
     for probe in &probes {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::task::unconstrained;
 use tokio::time::timeout;
-use uuid::Uuid;
 
 use super::job::{Job, JobOutcome};
 use crate::backend::SubscribeTo;
 use crate::backend::jobs::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
+use crate::background::random::random_id;
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
 use crate::error::{LockError, Private, Reentry};
@@ -341,7 +341,7 @@ impl Queue {
     ///
     /// See [`Queue`].
     pub async fn retry(&self, ticket: Ticket) -> Result<bool, LockError> {
-        let request = Uuid::new_v4();
+        let request = random_id();
         self.request(move |store, timeout| store.retry(ticket.0, request, timeout))
             .await
     }

@@ -23,6 +23,7 @@ use super::telemetry;
 use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, PollDuty, UnsupportedJob};
 use crate::backend::{BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
+use crate::background::random::random_id;
 use crate::background::runtime::boxed;
 use crate::context::outage::log::{FailingOperation, FailureGuard};
 use crate::context::shutdown::ShutdownPhase;
@@ -225,7 +226,7 @@ impl<'a> Poller<'a> {
         Self {
             leases,
             context,
-            worker_id: Uuid::new_v4(),
+            worker_id: random_id(),
             slots,
             concurrency: settings.concurrency,
             interval: settings.poll_interval.or_else(|| leases.client.store.poll_interval()),
@@ -403,7 +404,7 @@ impl<'a> Poller<'a> {
             None => (self.last_checked, UNSUPPORTED_PER_POLL),
         };
         LeaseJobsRequest {
-            tokens: (0..wanted).map(|_| Uuid::new_v4()).collect(),
+            tokens: (0..wanted).map(|_| random_id()).collect(),
             lease: self.leases.lease,
             worker: self.leases.client.context.owner.to_string(),
             worker_id: self.worker_id,

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use uuid::Uuid;
 
+use crate::background::random::random_id;
 use crate::fence::Fence;
 use crate::store::{LockStore, Ownership, StoreError};
 
@@ -41,7 +41,7 @@ impl<S: LockStore> Subject<S> {
         Self {
             first: Client { store: first },
             second: Client { store: second },
-            key: format!("conformance-{}", Uuid::new_v4().simple()),
+            key: format!("conformance-{}", random_id().simple()),
             min_ttl,
         }
     }
@@ -162,7 +162,7 @@ pub(super) async fn request<T>(method: &str, request: impl Future<Output = Resul
 /// Returns an owner token of the kind that a manager sends, with a long owner label.
 pub(super) fn new_token() -> String {
     let owner = format!("{}:4711", "conformance-".repeat(20));
-    format!("{} {owner}\tshop::ship\t1797621638209", Uuid::new_v4())
+    format!("{} {owner}\tshop::ship\t1797621638209", random_id())
 }
 
 pub(super) fn ensure(condition: bool, message: &str) -> Verdict {

@@ -59,6 +59,26 @@ pub(crate) fn run(url: &str) {
     }
 }
 
+/// Forks two children, one after the other. Each connects, tries one lock, and enqueues a job.
+#[cfg(feature = "fast-rng")]
+pub(crate) fn run_twice(url: &str) {
+    // Seeds the generator that the children inherit.
+    let _ = uuid::Uuid::new_v4();
+    for _ in 0..2 {
+        let Fork::Parent(child) = fork::fork().unwrap() else {
+            new_runtime().block_on(async {
+                let locks = builder(url).connect().await.unwrap();
+                let guard = locks.lock("shared").ttl(LONG).try_acquire().await.unwrap();
+                locks.queue().enqueue(job(&locks)).await.unwrap();
+                println!("{} {}", uuid::Uuid::new_v4(), guard.is_some());
+                std::mem::forget((guard, locks));
+            });
+            std::process::exit(0);
+        };
+        assert_eq!(fork::waitpid(child).unwrap(), 0, "the child has failed");
+    }
+}
+
 async fn use_inherited(locks: LockManager, [dropped, released]: [LockGuard; 2]) {
     assert_forked(locks.lock("child").try_acquire().await);
     assert_forked(

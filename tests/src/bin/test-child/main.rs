@@ -28,6 +28,8 @@ fn main() {
         ["exit", ref arguments @ ..] => exit::run(arguments),
         ["etcd"] => stores::serve_etcd(),
         ["fork", url] => fork::run(url),
+        #[cfg(feature = "fast-rng")]
+        ["fork-twice", url] => fork::run_twice(url),
         ["kubernetes"] => stores::serve_kubernetes(),
         ["lock", ref arguments @ ..] => lock::run(arguments),
         ["mysql"] => stores::serve_mysql(),
@@ -38,7 +40,7 @@ fn main() {
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | cron | etcd | exit | fork | kubernetes | lock | mysql | nested | optional | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | cron | etcd | exit | fork | fork-twice | kubernetes | lock | mysql | nested | optional | periodic | queue | sqlite, and its arguments"
         ),
     }
 }

@@ -18,6 +18,8 @@ use redis::Value;
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
+use crate::background::random::random_id;
+
 use self::scripts::{
     CANCEL, COUNT, ENQUEUE, EXTEND, FIND, FIRST_OVERDUE, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, SIGN_OFF,
     START, SWEEP_DEAD,
@@ -98,7 +100,7 @@ impl RedisJobBackend {
             persistence,
             keys: KEYS.map(|key| format!("{channel}:{key}")),
             channel,
-            repair_id: Uuid::new_v4(),
+            repair_id: random_id(),
             repair_failure: Arc::default(),
         }
     }
