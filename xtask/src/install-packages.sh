@@ -17,7 +17,7 @@ fi
 apt-get install -q -y --no-install-recommends -o DPkg::Lock::Timeout=120 "$@"
 
 if [ -d /run/systemd/system ]; then
-    for service in redis-server prometheus postgresql pgbouncer pgpool2; do
+    for service in redis-server prometheus postgresql pgbouncer pgpool2 nutcracker; do
         case " $* " in
         *" $service "*) systemctl disable --now "$service.service" ;;
         esac

@@ -13,6 +13,7 @@ pub(crate) const REDIS: &[Program] = &[("redis-server", "redis-server")];
 /// The harness finds a server's child processes with `pgrep`.
 pub(crate) const POSTGRES: &[Program] = &[("initdb", "postgresql"), ("pgrep", "procps")];
 pub(crate) const PGBOUNCER: &[Program] = &[("pgbouncer", "pgbouncer")];
+pub(crate) const TWEMPROXY: &[Program] = &[("nutcracker", "nutcracker")];
 pub(crate) const PGPOOL: &[Program] = &[("pgpool", "pgpool2")];
 /// The library that diesel links.
 pub(crate) const LIBPQ: &[Program] = &[("pg_config.libpq-dev", "libpq-dev")];

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use lock_test_postgres::SharedServer;
 
-use crate::packages::{self, BROWSER, OPENSSL, PGBOUNCER, PIP_AND_NPM, POSTGRES, PROMETHEUS, REDIS};
+use crate::packages::{self, BROWSER, OPENSSL, PGBOUNCER, PIP_AND_NPM, POSTGRES, PROMETHEUS, REDIS, TWEMPROXY};
 use crate::servers::{self, Kind};
 use crate::shell::Shell;
 
@@ -95,7 +95,7 @@ pub(crate) fn plain_cargo(shell: &Shell) -> Result<()> {
 /// # Errors
 /// When a program is missing, or a test fails.
 pub(crate) fn suites(shell: &Shell) -> Result<()> {
-    let programs = [REDIS, POSTGRES, PGBOUNCER, OPENSSL, BROWSER, PROMETHEUS];
+    let programs = [REDIS, POSTGRES, PGBOUNCER, TWEMPROXY, OPENSSL, BROWSER, PROMETHEUS];
     packages::missing(shell, &programs.concat()).provide(shell)?;
     with_postgres(shell, heavy_test_runner(shell).arg("--tests"))
 }

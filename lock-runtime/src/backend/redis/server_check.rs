@@ -161,9 +161,8 @@ impl HealthChecked {
                 "the Redis server's clock differs from this machine's clock; synchronize both with NTP"
             ),
             Ok(_) => {}
-            // The server closed the connection instead of replying to TIME. It may have rejected
-            // TIME itself, or INFO, which was sent just before it. twemproxy does this.
-            Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
+            // TIME is the last command, so a proxy may have closed the connection for any other.
+            Err(failure) if is_closed(&failure) => return Err(failure),
             Err(BackendError { reason, .. }) => {
                 tracing::info!(server, reason, "the server's clock could not be checked")
             }
@@ -234,18 +233,6 @@ async fn check_scripts_reach_all_keys(
 /// Returns true if the connection was closed, as opposed to an error reply or a timeout.
 fn is_closed(failure: &BackendError) -> bool {
     redis_error(failure).is_some_and(|error| error.code().is_none())
-}
-
-/// Adds a hint about twemproxy to the error for a closed connection. The error stays transient,
-/// because the server may just be restarting.
-fn closes_connections(server: &str, failure: BackendError) -> BackendError {
-    BackendError {
-        reason: format!(
-            "the server at {server} closed the connection after an INFO or TIME command; if it is twemproxy, which is \
-             not supported, connect directly to Redis"
-        ),
-        ..failure
-    }
 }
 
 async fn send(connection: &Multiplexer, command: Cmd) -> Result<Value, CommandError> {

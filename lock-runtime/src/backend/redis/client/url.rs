@@ -275,6 +275,10 @@ pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint
     if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
         hint += " or may require a password";
     }
+    // It closes the connection at the first command that it does not know.
+    if is_closed {
+        hint += "; if it is twemproxy, which is not supported, connect directly to Redis";
+    }
     BackendError {
         applied: Applied::No,
         reason: add_address(failure.reason, &endpoint.address()) + &hint,
