@@ -249,6 +249,11 @@ async fn batch(
         std::future::pending::<()>().await;
     }
     sleep(ms(700)).await;
+    let running = locks.queue().list(JobState::Running, 0, 10).await?;
+    let own = running
+        .iter()
+        .filter(|job| job.key().as_str() == format!("batch:{number}"));
+    assert_eq!(own.map(|job| job.attempts_made()).sum::<u32>(), 0);
     Ok(Outcome::Done(()))
 }
 

@@ -114,8 +114,8 @@ async fn death_of_worker_during_lower_wait_uses_no_attempt(backend: Backend) {
     let _courier = hold_key(&locks, "courier").await;
     let ticket = locks.queue().enqueue(limited(&Shop::new(&locks), 7)).await.unwrap();
     let mut frozen = Vec::new();
-    // The first death is free for every job, and the third worker finds the second one.
-    for _ in 0..3 {
+    // Two deaths are free for every job, and the fourth worker finds the third one.
+    for _ in 0..4 {
         locks.force_release("order:7").await.unwrap();
         let (order, proxy) = (hold_key(&locks, "order:7").await, Proxy::to(&*server));
         let replica = LockManager::connect(proxy.url()).await.unwrap();
@@ -140,16 +140,20 @@ async fn suspect_job_lets_another_one_run_during_its_lower_wait(backend: Backend
     let export = locks.queue().enqueue(limited(&shop, 7)).await.unwrap();
     let mail = shop.enqueue_free(8, "mail", Action::Gate).await;
 
-    let proxy = Proxy::to(&*server);
-    let replica = LockManager::connect(proxy.url()).await.unwrap();
-    let doomed = Shop::new(&replica);
-    let worker = WorkerTask::start(doomed.worker(&replica).job_ttl(ms(3_000)));
-    doomed.until_running(1).await;
-    lock_tests::until_waited_for(&locks, "courier").await;
-    proxy.freeze();
-    worker.abort().await;
-    for order in [7, 8] {
-        locks.force_release(key(order)).await.unwrap();
+    let mut frozen = Vec::new();
+    for _ in 0..2 {
+        let proxy = Proxy::to(&*server);
+        let replica = LockManager::connect(proxy.url()).await.unwrap();
+        let doomed = Shop::new(&replica);
+        let worker = WorkerTask::start(doomed.worker(&replica).job_ttl(ms(3_000)));
+        doomed.until_running(1).await;
+        eventually("the lower wait", TIMEOUT, async || proxy.requests_with("courier") > 0).await;
+        proxy.freeze();
+        worker.abort().await;
+        frozen.push(proxy);
+        for order in [7, 8] {
+            locks.force_release(key(order)).await.unwrap();
+        }
     }
 
     let mail_lock = hold_key(&locks, "order:8").await;

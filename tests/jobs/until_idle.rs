@@ -124,7 +124,7 @@ async fn pack(#[state] shop: &Shop, order: u64) -> Result<(), crate::support::Sh
 
 #[on_each_server]
 #[tokio::test]
-async fn worker_runs_all_jobs_of_dead_worker(backend: Backend) {
+async fn worker_runs_all_jobs_of_dead_worker_side_by_side(backend: Backend) {
     const JOBS: usize = 4;
     let server = backend.start();
     let proxy = Proxy::to(&*server);
@@ -140,8 +140,11 @@ async fn worker_runs_all_jobs_of_dead_worker(backend: Backend) {
 
     let locks = LockManager::connect(server.url()).await.unwrap();
     let shop = Shop::new(&locks);
+    let mut idle = Box::pin(shop.worker(&locks).run_until_idle());
+    let all_run = eventually("all jobs run", TIMEOUT, async || shop.running() == JOBS);
+    poll_until(&mut idle, all_run).await;
     shop.open_gate(JOBS);
-    assert_eq!(drain(&shop, &locks).await.failures(), []);
+    assert_eq!(within(TIMEOUT, "the end", idle).await.unwrap().failures(), []);
     assert_eq!(shop.finished().len(), JOBS);
 }
 

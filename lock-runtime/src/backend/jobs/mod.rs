@@ -53,10 +53,12 @@ pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// If its workers keep dying, a job gets at least this many attempts, even if its `attempts` option
 /// is lower. A worker may have died after [`JobBackend::start`] but before running the body.
 pub(crate) const MIN_ATTEMPTS_AFTER_DEATHS: u32 = 2;
-/// A job becomes a dead letter after this many stalls. A stall is an expired job lease that does
-/// not count as an attempt. That applies to a job's first expiry, and to every expiry before
-/// [`JobBackend::start`]. Without this limit, a job whose arguments crash the deserializer would
-/// kill workers forever.
+/// A job is suspect after this many stalls, also in Lua and SQL. A stall is an expired job lease
+/// that does not count as an attempt. That applies to every expiry until the job is suspect, and to
+/// every expiry before [`JobBackend::start`].
+pub(crate) const STALLS_OF_SUSPECT: u32 = 2;
+/// A job becomes a dead letter after this many stalls. Without this limit, a job whose arguments
+/// crash the deserializer would kill workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
 /// How the error of a job begins after its job lease has expired, also in Lua and SQL.
 pub(crate) const WORKER_STOPPED: &str =
@@ -178,8 +180,21 @@ pub(crate) struct LeasedJob {
     pub(crate) coalesces: bool,
     /// The time since the job became the first of its group.
     pub(crate) age: Duration,
-    /// True if an earlier lease of this job has expired, so the job may have killed a worker.
-    pub(crate) is_suspect: bool,
+    /// How many earlier leases of this job have expired without using an attempt.
+    pub(crate) stalls: u32,
+}
+
+impl LeasedJob {
+    /// Returns true if an earlier lease has expired, so that its worker may still report a result.
+    pub(crate) fn has_stalled(&self) -> bool {
+        self.stalls > 0
+    }
+
+    /// Returns true if the job may be what kills its workers. One lost worker is no reason to think
+    /// so, because machines fail far more often.
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.stalls >= STALLS_OF_SUSPECT
+    }
 }
 
 /// What a worker needs to log a dead letter that it has not run.
@@ -202,8 +217,8 @@ pub(crate) struct UnsupportedJob {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum JobResult {
     /// The body has finished. The store accepts this result even after the job lease has expired,
-    /// unless the job is running elsewhere and is not [suspect](LeasedJob::is_suspect). That worker
-    /// may send no `start`, and would then run the job after its successor.
+    /// unless the job is running elsewhere and [has not stalled](LeasedJob::has_stalled). That
+    /// worker may send no `start`, and would then run the job after its successor.
     Done,
     /// The job failed permanently.
     Dead { cause: String, error: String },
@@ -470,8 +485,8 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// Leases jobs that are due. Jobs listed in `request.supported` are leased first.
     ///
     /// The store first ends all expired job leases. An expiry counts as a failed attempt only if
-    /// the job's body had [started](Self::start), and it is
-    /// [not the job's first expiry](LeasedJob::is_suspect).
+    /// the job's body had [started](Self::start), and the job is
+    /// [suspect](LeasedJob::is_suspect). Only such an expiry delays the next attempt.
     ///
     /// If the payloads are large, the reply may have fewer jobs than requested.
     /// [`LeasedJobs::next`] is then zero, so that the worker asks again at once.

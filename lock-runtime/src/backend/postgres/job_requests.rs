@@ -235,7 +235,7 @@ impl Job {
             missed_slots: self.missed_slots,
             coalesces: self.coalesces,
             age: Duration::from_millis(self.age_ms?),
-            is_suspect: self.stalls > 0,
+            stalls: self.stalls,
         })
     }
 }

@@ -44,7 +44,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 33,
+    version: 34,
     sql: SCHEMA,
 };
 
@@ -142,7 +142,7 @@ impl Schema<'_> {
         })
     }
 
-    fn select_missing(&self) -> String {
+    pub(super) fn select_missing(&self) -> String {
         let names: Vec<_> = self.objects().map(|(_, name)| name).collect();
         format!(
             "SELECT name::text FROM unnest('{{{}}}'::name[]) name GROUP BY name HAVING count(*) >

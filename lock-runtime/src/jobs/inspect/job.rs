@@ -164,8 +164,8 @@ impl Job {
     /// Returns the attribute's `attempts` option. After this many attempts, the job becomes a dead
     /// letter.
     ///
-    /// The first worker crash does not count as an attempt. It takes at least three crashes to make
-    /// the job a dead letter, even if the option is lower.
+    /// The first two worker crashes do not count as attempts. It takes at least four crashes to
+    /// make the job a dead letter, even if the option is lower.
     #[must_use]
     pub fn max_attempts(&self) -> u32 {
         self.record.max_attempts

@@ -121,7 +121,7 @@ impl Admission {
             hold.release_in_background();
             return Err(report);
         }
-        if self.job.is_suspect {
+        if self.job.has_stalled() {
             super::telemetry::repeated(&self.manager.0.context, &self.job);
         }
         match Body::begin(hold, &options) {
@@ -145,7 +145,7 @@ impl Admission {
         if !lower.is_empty() {
             // The job waits for its lower locks in its slot, so it counts as running. But after a
             // suspect job's start, the death of its worker would use an attempt.
-            if was_parked && !job.is_suspect {
+            if was_parked && !job.is_suspect() {
                 self.confirm_start().await?;
             }
             self.acquire_all_lower(lower, hold).await?;
@@ -153,8 +153,9 @@ impl Admission {
         // The job lease must be valid while the lock is held. Otherwise the job may have been
         // cancelled, or another worker may have run it and its successor.
         let may_be_gone = was_parked || !self.lease.is_fresh();
-        // The server must also learn of a start that uses an attempt, or that ends coalescing.
-        if may_be_gone || job.is_suspect || job.coalesces {
+        // The server must also learn of a start that ends coalescing, or that follows a stall. Then
+        // it may use an attempt, and the former worker may still report a success.
+        if may_be_gone || job.has_stalled() || job.coalesces {
             self.confirm_start().await?;
         }
         Ok(())
@@ -196,14 +197,14 @@ impl Admission {
     }
 
     async fn acquire_all_lower(&self, lower: &mut [Attribute], hold: &mut Hold) -> Result<(), RunReport> {
-        // These waits can be long, and a worker's death has made all of its jobs suspect.
+        // These waits can be long, and innocent jobs become suspect too.
         if let Some(slot) = &mut *self.slot.lock() {
             slot.admit_other_suspects();
         }
         for attribute in lower {
             self.acquire_lower(attribute, hold).await?;
         }
-        if self.job.is_suspect
+        if self.job.is_suspect()
             && let Some(slot) = &mut *self.slot.lock()
             && !self.slots.exclude_other_suspects(slot)
         {

@@ -27,8 +27,8 @@ use crate::jobs::waiting_slots::{RunningJob, WaitingSlots};
 use crate::manager::LockManager;
 use crate::sync::Mutex;
 
-/// How long a suspect job is postponed while this worker runs another one. A job is suspect if a
-/// worker has died while holding it.
+/// How long a suspect job is postponed while this worker runs another one. A job is suspect if two
+/// workers have died while holding it.
 const SUSPECT_DELAY: Duration = Duration::from_millis(500);
 const NO_MESSAGE: &str = "the job panicked without a message";
 pub(super) const SUSPECT_ERROR: &str = "this job may have crashed a worker, because its `job_ttl` expired in an \

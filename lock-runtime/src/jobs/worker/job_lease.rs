@@ -268,8 +268,8 @@ impl JobLease {
     }
 
     /// Tells the backend that the body is starting. If the job lease expires after this point, the
-    /// run counts as one of the job's attempts. Returns false if this worker has lost the job
-    /// lease.
+    /// run of a suspect job counts as one of its attempts. Returns false if this worker has lost
+    /// the job lease.
     pub(super) async fn start(&self) -> Result<bool, LockError> {
         let id = self.id;
         let token = self.token;

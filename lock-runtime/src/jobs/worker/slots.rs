@@ -70,7 +70,7 @@ impl Slots {
     /// Returns `None` if `job` is suspect, and another such job is running.
     pub(super) fn assign(&self, reserved: Reserved, job: &LeasedJob) -> Option<Slot> {
         let mut only_suspect = None;
-        if job.is_suspect {
+        if job.is_suspect() {
             only_suspect = Some(Arc::clone(&self.suspect).try_lock_owned().ok()?);
         }
         Some(Slot {

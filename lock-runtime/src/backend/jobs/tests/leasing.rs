@@ -47,34 +47,36 @@ pub(in crate::backend) async fn job_with_expired_lease_counts_as_due(fixture: St
     assert_eq!(fixture.record(id).await.state, JobState::Running);
 }
 
-pub(in crate::backend) async fn first_lease_expiry_does_not_count_as_attempt(fixture: StoreFixture) {
-    let delay = Duration::from_millis(10);
-    let id = fixture.stored(NewJob { delay, ..call("a") }).await;
-    assert!(!fixture.abandon(id).await.is_suspect);
+pub(in crate::backend) async fn first_two_lease_expiries_use_no_attempt_and_no_delay(fixture: StoreFixture) {
+    let id = fixture
+        .stored(NewJob {
+            delay: LONG,
+            ..call("a")
+        })
+        .await;
+    for is_suspect in [false, false, true] {
+        let job = fixture.abandon(id).await;
+        assert_eq!((job.attempts_made, job.is_suspect()), (0, is_suspect));
+    }
     let before = fixture.count().await.now;
     let leases = fixture.lease(&request(1, LONG)).await;
     assert_eq!((leases.leased, leases.dead), (Vec::new(), Vec::new()));
     let record = fixture.record(id).await;
-    assert_eq!((record.attempts_made, record.worker), (0, None));
+    assert_eq!((record.attempts_made, record.worker), (1, None));
     assert!(record.error.unwrap().contains("worker stopped"));
-    let delay = u64::try_from(retry_delay(delay, 0).as_millis()).unwrap();
+    let delay = u64::try_from(retry_delay(LONG, 0).as_millis()).unwrap();
     let latest = fixture.count().await.now + delay;
     assert!((before + delay..=latest).contains(&record.at), "{before} {}", record.at);
-    let lease_briefly = async || fixture.lease(&request(1, SHORT)).await.leased.pop();
-    let job = soon("the job is leased again", lease_briefly).await;
-    assert_eq!((job.id, job.attempts_made, job.is_suspect), (id, 0, true));
-    assert!(fixture.start(&job, SHORT).await);
-    fixture.after(SHORT).await;
-    assert_eq!(fixture.lease_soon().await.attempts_made, 1);
 }
 
 pub(in crate::backend) async fn lease_expiring_before_start_uses_no_attempt(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     fixture.abandon(id).await;
+    fixture.abandon(id).await;
     let mut former = fixture.abandon(id).await;
-    for _ in 1..MAX_STALLS {
+    for _ in 2..MAX_STALLS {
         let job = fixture.lease(&request(1, SHORT)).await.leased.pop().unwrap();
-        assert_eq!(job.attempts_made, 1, "only the second lease has used one");
+        assert_eq!(job.attempts_made, 1, "only the third lease has used one");
         assert!(!fixture.start(&former, LONG).await);
         former = job;
         fixture.after(SHORT).await;
@@ -87,7 +89,8 @@ pub(in crate::backend) async fn lease_expiring_before_start_uses_no_attempt(fixt
     assert_eq!(fixture.record(id).await.attempts_made, 1);
 
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
-    assert!(!fixture.abandon(id).await.is_suspect);
+    assert!(!fixture.abandon(id).await.has_stalled());
+    fixture.abandon(id).await;
     fixture.abandon(id).await;
     let stalled = fixture.lease(&request(1, SHORT)).await.leased.pop().unwrap();
     fixture.after(SHORT).await;

@@ -320,7 +320,7 @@ macro_rules! conformance {
                 one_job_is_leased_per_token
                 repeated_request_leases_same_jobs
                 job_with_expired_lease_counts_as_due
-                first_lease_expiry_does_not_count_as_attempt
+                first_two_lease_expiries_use_no_attempt_and_no_delay
                 lease_expiring_before_start_uses_no_attempt
                 extended_lease_does_not_expire
                 ended_lease_is_not_extended

@@ -53,7 +53,7 @@ pub(in crate::backend) async fn cancelled_parked_job_does_not_start(fixture: Sto
 pub(in crate::backend) async fn expiry_costs_parked_job_nothing(fixture: StoreFixture) {
     let former = parked(&fixture, SHORT).await;
     let job = fixture.lease_soon().await;
-    assert_eq!((job.id, job.attempts_made, job.is_suspect), (former.id, 0, false));
+    assert_eq!((job.id, job.attempts_made, job.has_stalled()), (former.id, 0, false));
     assert!(!fixture.park(&former, LONG).await && !fixture.start(&former, LONG).await);
     assert_eq!(fixture.record(job.id).await.error, None);
 }

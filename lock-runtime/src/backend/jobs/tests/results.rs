@@ -56,7 +56,7 @@ pub(in crate::backend) async fn late_success_is_refused_while_job_may_run_withou
     let former = fixture.abandon_for_good(id).await;
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
     fixture.due("a").await;
-    assert!(!fixture.lease_one().await.is_suspect);
+    assert!(!fixture.lease_one().await.has_stalled());
     assert_eq!(fixture.settle(&former, JobResult::Done).await, SettleReply::NotLeased);
     assert_eq!(fixture.lease_due(1).await, []);
 }
@@ -64,6 +64,7 @@ pub(in crate::backend) async fn late_success_is_refused_while_job_may_run_withou
 pub(in crate::backend) async fn late_postponement_refunds_attempt(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, again(Duration::ZERO)).await;
+    fixture.abandon(id).await;
     fixture.abandon(id).await;
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::table::{JobPhase, JobTable, KnownWorker, Parked};
 use crate::backend::jobs::{
     DeadJob, FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS,
-    SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, WORKER_STOPPED, retry_delay,
+    STALLS_OF_SUSPECT, SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, WORKER_STOPPED, retry_delay,
 };
 use crate::duration::millis;
 
@@ -114,11 +114,7 @@ impl JobTable {
             let cause = EXHAUSTED.to_owned();
             let error = WORKER_STOPPED.to_owned();
             let is_started = matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token));
-            if is_started {
-                let delay = retry_delay(job.delay, job.attempts_made);
-                job.due = now.saturating_add(millis(delay));
-            }
-            if is_started && job.stalls > 0 {
+            if is_started && job.stalls >= STALLS_OF_SUSPECT {
                 job.expired = job.started;
                 let result = JobResult::Retry {
                     delay: retry_delay(job.delay, job.attempts_made),
@@ -177,7 +173,7 @@ impl JobTable {
             missed_slots: job.missed_slots,
             coalesces: job.digest.is_some(),
             age: Duration::from_millis(now.saturating_sub(job.first_due)),
-            is_suspect: job.stalls > 0,
+            stalls: job.stalls,
         })
     }
 

@@ -207,6 +207,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(
   request jsonb, queue text, clock timestamptz)
 RETURNS jsonb[] LANGUAGE plpgsql AS $$
 DECLARE
+  stalls_of_suspect CONSTANT integer := 2;
   j distributed_lock.job;
   dying distributed_lock.job[] := '{}';
   dead jsonb[] := '{}';
@@ -221,12 +222,12 @@ BEGIN
     j.error :=
       'the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl` ('
       || j.worker || ')';
-    IF j.is_started THEN
+    uses_attempt := j.is_started AND j.stalls >= stalls_of_suspect;
+    IF uses_attempt THEN
       j.due_at := clock + from_ms(
         least(j.delay_ms * 2 ^ least(j.tried, 40),
           greatest(j.delay_ms, (request->'max_delay_ms')::bigint))::bigint);
     END IF;
-    uses_attempt := j.is_started AND j.stalls > 0;
     j.tried := j.tried + uses_attempt::integer;
     j.stalls := j.stalls + (NOT uses_attempt)::integer;
     PERFORM end_lease(j, CASE WHEN uses_attempt THEN 'expired' ELSE 'ended' END);
@@ -237,7 +238,7 @@ BEGIN
       dying := dying || j;
     ELSE
       PERFORM reschedule(j, j.due_at);
-      PERFORM announce_later(queue, j.due_at) WHERE j.is_started;
+      PERFORM announce_later(queue, j.due_at) WHERE uses_attempt;
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN

@@ -16,11 +16,11 @@ BEGIN
       'drain the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached '
       'results and the last runs of schedules';
   END IF;
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 33) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 34) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
   -- After the rollback of a deploy, the schema stays as it is.
-  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 33);
+  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 34);
 
   must_recount := to_regclass('distributed_lock.namespace') IS NULL
     OR to_regclass('distributed_lock.job') IS NULL;
@@ -199,7 +199,7 @@ BEGIN
 
   -- A copy without data keeps this procedure, and a role that cannot run this script can call it.
   CREATE OR REPLACE PROCEDURE distributed_lock.record_version() LANGUAGE sql
-  AS $$ INSERT INTO distributed_lock.version VALUES (33, 11) ON CONFLICT DO NOTHING $$;
+  AS $$ INSERT INTO distributed_lock.version VALUES (34, 11) ON CONFLICT DO NOTHING $$;
   DELETE FROM distributed_lock.version;
   CALL distributed_lock.record_version();
 END;

@@ -24,6 +24,7 @@ local min_attempts = tonumber(ARGV[4])
 local worker_id, last_checked, check_limit = ARGV[5], ARGV[6], tonumber(ARGV[7])
 local max_unsupported, error_prefix = tonumber(ARGV[8]), ARGV[9]
 local max_stalls, listens = tonumber(ARGV[10]), ARGV[11] == '1'
+local STALLS_OF_SUSPECT = 2
 local SUPPORTED = 13
 local TOKENS = SUPPORTED + tonumber(ARGV[12])
 local refusal = begin()
@@ -47,12 +48,10 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0
   record.error =
     'the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl` ('
     .. record.worker .. ')'
-  if record.started then
+  local uses_attempt = record.started and (record.stalls or 0) >= STALLS_OF_SUSPECT
+  if uses_attempt then
     record.due = now + math.min(record.delay * 2 ^ math.min(record.tried, 40),
       math.max(record.delay, max_delay))
-  end
-  local uses_attempt = record.started and record.stalls
-  if uses_attempt then
     record.tried = record.tried + 1
   else
     record.stalls = (record.stalls or 0) + 1

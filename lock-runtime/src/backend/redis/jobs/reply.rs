@@ -86,7 +86,7 @@ fn leased_job(reply: &Value) -> Option<LeasedJob> {
         missed_slots: count(missed)?,
         coalesces: flag(digest)?,
         age: duration(age)?,
-        is_suspect: count(stalls)? > 0,
+        stalls: count(stalls)?,
     })
 }
 
