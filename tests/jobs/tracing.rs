@@ -6,7 +6,7 @@ use lock_runtime::jobs::{Outcome, Ticket, TracePropagation};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::{Fields, Traced, Traces};
 use lock_tests::{TIMEOUT, each_backend, eventually};
-use tracing::Span;
+use tracing::{Level, Metadata, Span};
 
 use crate::functions::ship_traced;
 use crate::support::{Action, Shop, WorkerTask, enqueue_with, fail, until_dead, until_done};
@@ -46,6 +46,8 @@ async fn successful_job_has_enqueue_event_and_span_without_warnings() {
         assert_eq!(runs[0].get("function"), "jobs::functions::ship_traced");
         assert_eq!(runs[0].get("attempt"), "1");
         worker.stop().await;
+        let spans = Traces::of_process().spans(|span| span.fields.say(&format!("traced:{name}")));
+        assert!(!spans.is_empty() && !spans.iter().any(Traced::is_warning), "{spans:?}");
 
         let mut events = events_with(&ticket.to_string());
         let enqueued = events.iter().find(|event| event.fields.say("job enqueued")).unwrap();
@@ -219,15 +221,24 @@ async fn failure_warnings_are_throttled_and_include_error_sources() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dead_letter_names_its_job_if_only_errors_are_logged() {
-    let traces = Traces::with_filter(|metadata| *metadata.level() == tracing::Level::ERROR);
-    let _subscriber = tracing::subscriber::set_default(traces.clone());
-    let locks = LockManager::in_memory();
-    let ticket = locks.queue().enqueue(invoice(&locks, 7)).await.unwrap();
-    let worker = WorkerTask::start(locks.worker().state(locks.clone()));
-    until_dead(&locks, ticket).await;
-    worker.stop().await;
-    let errors = traces.warnings("dead letter");
-    assert_eq!(errors[0].shown("ticket"), [ticket.to_string()]);
-    assert_eq!(errors[0].shown("key"), ["invoice:7"]);
+async fn dead_letter_names_its_job_once_with_any_filter() {
+    let filters: [fn(&Metadata<'_>) -> bool; _] = [
+        |metadata| *metadata.level() == Level::ERROR,
+        |metadata| *metadata.level() <= Level::WARN,
+        |metadata| *metadata.level() <= Level::INFO,
+        |metadata| metadata.name() != "job",
+        |metadata| metadata.name() == "job" || *metadata.level() <= Level::WARN,
+    ];
+    for filter in filters {
+        let traces = Traces::with_filter(filter);
+        let _subscriber = tracing::subscriber::set_default(traces.clone());
+        let locks = LockManager::in_memory();
+        let ticket = locks.queue().enqueue(invoice(&locks, 7)).await.unwrap();
+        let worker = WorkerTask::start(locks.worker().state(locks.clone()));
+        until_dead(&locks, ticket).await;
+        worker.stop().await;
+        let errors = traces.warnings("became a dead letter");
+        assert_eq!(errors[0].shown("ticket"), [ticket.to_string()]);
+        assert_eq!(errors[0].shown("key"), ["invoice:7"]);
+    }
 }

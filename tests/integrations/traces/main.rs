@@ -97,7 +97,7 @@ impl Exported {
     fn subscriber(&self, scope: FilterScope) -> Dispatch {
         let provider = SdkTracerProvider::builder().with_simple_exporter(self.clone()).build();
         let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("shop"));
-        let filter: Targets = "info,lock_runtime=warn".parse().unwrap();
+        let filter: Targets = "info,lock_runtime=warn,lock_runtime::jobs=info".parse().unwrap();
         match scope {
             FilterScope::Subscriber => registry().with(layer).with(filter).into(),
             FilterScope::Layer => {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::sync::watch;
-use tracing::Instrument;
 use uuid::Uuid;
 
 use super::admission::{Admission, with_jitter};
@@ -117,7 +116,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, admission: Arc<Admissio
     // The job returns to the queue then, and its next run must not overlap this one.
     manager
         .shutdown
-        .run_until(ShutdownPhase::Closed, work.instrument(span.clone()))
+        .run_until(ShutdownPhase::Closed, telemetry::in_span(span.clone(), work))
         .await;
 }
 

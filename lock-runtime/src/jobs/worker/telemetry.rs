@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use tracing::field::Empty;
-use tracing::{Level, Span, debug, error, span_enabled, warn, warn_span};
+use tracing::{Instrument, Span, debug, error, info_span, warn};
 use uuid::Uuid;
 
 use crate::backend::jobs::{DeadJob, JobResult, LeasedJob, SettleReply};
@@ -16,10 +16,25 @@ use crate::jobs::declare::payload::Payload;
 use crate::key::Key;
 use crate::telemetry::redaction::{shown, unless_redacted};
 
+tokio::task_local! {
+    /// True if the span of the current job is enabled. Only the span itself can tell, because a
+    /// filter may select it by its name.
+    static HAS_SPAN: bool;
+}
+
+/// Runs `work` in the span of its job.
+pub(super) fn in_span<F: Future>(span: Span, work: F) -> impl Future<Output = F::Output> {
+    HAS_SPAN.scope(!span.is_disabled(), work.instrument(span))
+}
+
+fn has_span() -> bool {
+    HAS_SPAN.try_with(|has_span| *has_span).unwrap_or(false)
+}
+
 /// Logs an event in the span of a job. The event names the job only if that span is filtered out.
 macro_rules! log_job {
     ($level:ident, $context:expr, $job:expr, $($rest:tt)+) => {
-        if span_enabled!(Level::WARN) {
+        if has_span() {
             $level!($($rest)+);
         } else {
             $level!(
@@ -32,10 +47,10 @@ macro_rules! log_job {
     };
 }
 
-/// Returns a span that continues the trace of the job's caller. It has the level of the warnings,
-/// so that a filter that shows them also keeps their trace.
+/// Returns a span that continues the trace of the job's caller. Its level is INFO, because some
+/// formatters log the start and the end of each span at its level.
 fn job_span(context: &ManagerContext, ticket: Uuid, key: &str, payload: Option<&Payload>) -> Span {
-    let span = warn_span!(
+    let span = info_span!(
         "job",
         key = %shown(&Key::from(key), context.redact_keys),
         function = payload.map(|payload| payload.function.as_str()),
@@ -224,10 +239,11 @@ pub(super) fn lower_lock_busy(context: &ManagerContext, job: &LeasedJob, keys: &
         .admit_for(FunctionWarning::LowerLockBusy, function, Clock::for_caller().now())
     {
         let job_key = Key::from(&job.group);
+        let ticket = (!has_span()).then_some(tracing::field::display(job.id));
         let redact = context.redact_keys;
         let keys: Vec<_> = keys.iter().map(|key| shown(key, redact).to_string()).collect();
         warn!(
-            target: TARGET, function, ticket = %job.id, key = %keys.join(", "), job_key = %shown(&job_key, redact),
+            target: TARGET, function, ticket, key = %keys.join(", "), job_key = %shown(&job_key, redact),
             "a job is held up by the lock of a lower attribute, and keeps trying without using an attempt; \
              `distributed-lock show KEY` names the holder. If this is intended, add `{TARGET}=off` to the log filter"
         );
@@ -253,13 +269,15 @@ pub(super) fn dead_lettered(context: &ManagerContext, job: &DeadJob) {
     let span = || job_span(context, job.id, &job.group, Payload::decode(&job.payload).ok().as_ref());
     let span = catch_unwind(AssertUnwindSafe(span)).unwrap_or_else(|_| Span::none());
     let _entered = span.record("outcome", "dead").enter();
-    log_job!(
-        error,
-        context,
-        job,
-        "job became a dead letter: either its worker stopped during the last attempt, or no \
-         worker could run the job; see `distributed-lock queue`"
-    );
+    HAS_SPAN.sync_scope(!span.is_disabled(), || {
+        log_job!(
+            error,
+            context,
+            job,
+            "job became a dead letter: either its worker stopped during the last attempt, or no worker could run \
+             the job; see `distributed-lock queue`"
+        );
+    });
 }
 
 pub(super) fn evicted(dead_letters: u64) {
