@@ -222,6 +222,13 @@ fn unknown(placeholder: &Placeholder, item: &Item) -> String {
     if root == "self" {
         return format!("`<{text}>` uses `self`, but the function is not a method: use a parameter in the placeholder");
     }
+    let is_constant = root.starts_with(char::is_uppercase) && !root.contains(char::is_lowercase);
+    if is_constant && !names.iter().any(|name| name.eq_ignore_ascii_case(root)) {
+        return format!(
+            "`<{text}>` is not a parameter: for a constant, wrap the template in `lock_runtime::key!`, as in \
+             `key = key!(\"<PREFIX>:<id>\")`, which encodes the constant like any other value"
+        );
+    }
     if names.is_empty() {
         return format!(
             "`<{text}>` must name a parameter, but the function has none: add the parameter, or write `<<` and `>>` for literal angle brackets"

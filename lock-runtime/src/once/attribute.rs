@@ -20,6 +20,7 @@ use crate::once::record::{Fingerprint, Function, ResultSpec};
     message = "a result of type `{Self}` cannot be cached",
     label = "`once` stores the result, so `{Self}` must be `serde::Serialize` and `serde::Deserialize`",
     note = "for a type that you define: add `#[derive(serde::Serialize, serde::Deserialize)]` to its definition",
+    note = "for an HTTP response: move the attribute to an inner function that returns the data, and build the response from that",
     note = "if callers do not need the value: return `Result<(), E>`"
 )]
 pub trait Cacheable: Sized {

@@ -11,6 +11,7 @@ use lock_runtime::jobs::{Outcome, Queued, Ticket};
 use lock_runtime::{DefaultGuard, Key, LockError, LockManager, Skipped, distributed_lock, key};
 use tokio::time::sleep;
 
+const PREFIX: &str = "shop";
 const SECOND: Duration = Duration::from_secs(1);
 
 fn manager() -> (LockManager, DefaultGuard) {
@@ -70,6 +71,8 @@ async fn all_ways_to_build_a_key_encode_its_values() {
         fn fallible_list(order: &Order);
         #[distributed_lock(key = key!("file:<path>"))]
         fn key_macro(path: &str);
+        #[distributed_lock(key = key!("<PREFIX>:<id>"))]
+        fn constant(id: &str);
         #[distributed_lock(key = "<id>:<name>")]
         fn separated(id: &str, name: &str);
         #[distributed_lock(key = ["account:<from>", "account:<to>"])]
@@ -86,6 +89,7 @@ async fn all_ways_to_build_a_key_encode_its_values() {
     assert_locks("order:A%2F12", list(&order)).await;
     assert_locks("order:A%2F12", fallible_list(&order)).await;
     assert_locks("file:A%2F12", key_macro(id)).await;
+    assert_locks("shop:A%2F12", constant(id)).await;
     assert_locks("A%2F12:b", separated(id, "b")).await;
     assert_locks("account:A%2F12", several(1, id)).await;
 }
@@ -409,4 +413,22 @@ async fn periodic_job_can_use_its_tick() {
         .every(period, |tick| async move { ticks.send(tick) });
     tokio::time::timeout(period, sweep).await.unwrap_err();
     receiver.try_recv().unwrap();
+}
+
+#[tokio::test]
+async fn handler_builds_its_response_from_the_cached_data_of_an_inner_function() {
+    #[distributed_lock(key = "receipt", once = "24h")]
+    async fn book(receipts: &AtomicU32) -> Result<u32, LockError> {
+        Ok(receipts.fetch_add(1, Ordering::Relaxed))
+    }
+    /// Like the responses of web frameworks, it cannot be serialized.
+    struct Response(String);
+    async fn handler(receipts: &AtomicU32) -> Result<Response, LockError> {
+        Ok(Response(book(receipts).await?.to_string()))
+    }
+    let _default = manager();
+    let receipts = AtomicU32::new(7);
+    for _ in 0..2 {
+        assert_eq!(handler(&receipts).await.unwrap().0, "7");
+    }
 }
