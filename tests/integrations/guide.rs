@@ -5,7 +5,7 @@ use lock_runtime::jobs::PreparedJob;
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
-use sqlx::PgPool;
+use sqlx::{PgConnection, PgPool};
 use tokio::task::JoinSet;
 
 #[distributed_lock(key = "order:<id>", ttl = "10s", on_conflict = "retry")]
@@ -108,6 +108,46 @@ async fn write_with_stale_fencing_token_is_rejected() -> Result<(), Box<dyn std:
     let late = add_note(&pool, 42, "c").await;
     assert!(late.is_err_and(|error| error.to_string().contains("later holder")));
     assert_eq!(server.sql("SELECT notes FROM orders"), "ab");
+    Ok(())
+}
+
+#[distributed_lock(key = "newsletter:<id>", on_conflict = "retry", once = "24h")]
+async fn publish(pool: &PgPool, id: &str) -> Result<(), Error> {
+    let mut tx = TiedTransaction::begin(pool).await?;
+    let old_key = sqlx::query("INSERT INTO idempotency_keys VALUES ($1) ON CONFLICT DO NOTHING");
+    if old_key.bind(id).execute(&mut *tx).await?.rows_affected() == 1 {
+        store_issue(&mut tx, id).await?;
+    }
+    Ok(tx.commit_with(()).await?)
+}
+
+async fn store_issue(db: &mut PgConnection, id: &str) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO issues VALUES ($1)")
+        .bind(id)
+        .execute(db)
+        .await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn request_that_reaches_an_old_and_a_new_replica_is_handled_once() -> Result<(), Error> {
+    let server = PostgresServer::start();
+    server.sql("SET ROLE shop; CREATE TABLE idempotency_keys (id text PRIMARY KEY); CREATE TABLE issues (id text)");
+    let pool = PgPool::connect(&server.url()).await?;
+    let _guard = LockManager::builder().sqlx_pool(&pool).connect().await?.set_default();
+    let old_replica = async |id: &str| {
+        let mut tx = pool.begin().await?;
+        let key = sqlx::query("INSERT INTO idempotency_keys VALUES ($1) ON CONFLICT DO NOTHING");
+        if key.bind(id).execute(&mut *tx).await?.rows_affected() == 1 {
+            store_issue(&mut tx, id).await?;
+        }
+        tx.commit().await
+    };
+    old_replica("a").await?;
+    publish(&pool, "a").await?;
+    publish(&pool, "b").await?;
+    old_replica("b").await?;
+    assert_eq!(server.sql("SELECT id FROM issues ORDER BY 1"), "a\nb");
     Ok(())
 }
 

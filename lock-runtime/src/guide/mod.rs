@@ -156,8 +156,8 @@ pub mod troubleshooting {}
 #[cfg(any(not(doctest), feature = "postgres"))]
 #[doc(alias = "redisson", alias = "shedlock", alias = "rslock")]
 #[doc(alias = "pg_advisory_lock", alias = "pg_advisory_xact_lock")]
-/// Migrating from a hand-written lock, PostgreSQL's advisory locks, Redisson, ShedLock, rslock or
-/// another scheduler.
+/// Migrating from a hand-written lock, a table of idempotency keys or jobs, advisory locks,
+/// Redisson, ShedLock or rslock.
 ///
 /// <!--
 #[doc = include_str!("migration.md")]
