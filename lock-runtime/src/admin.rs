@@ -14,7 +14,7 @@ use crate::duration::{millis, system_time};
 use crate::error::LockError;
 use crate::holder::Holder;
 pub use crate::holder::{LongHold, OpenTie};
-use crate::jobs::{Job, Queue, Ticket};
+use crate::jobs::{Job, JobId, Queue};
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
@@ -213,8 +213,8 @@ pub async fn announce(queue: &Queue, change: &str) -> Result<(), LockError> {
 }
 
 /// Like [`Queue::cancel`], but keeps a dead letter. Returns true if the job is cancelled.
-pub async fn cancel_waiting(queue: &Queue, ticket: Ticket) -> Result<bool, LockError> {
-    let cancelled = queue.request(move |store, timeout| store.cancel_waiting(ticket.0, timeout));
+pub async fn cancel_waiting(queue: &Queue, id: JobId) -> Result<bool, LockError> {
+    let cancelled = queue.request(move |store, timeout| store.cancel_waiting(id.0, timeout));
     cancelled.await
 }
 

@@ -108,9 +108,9 @@ async fn stored_for(#[state] locks: &LockManager, hours: u64) -> Result<Outcome<
 async fn delay_expression_schedules_retry_and_is_validated() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("stored").acquire().await.unwrap();
-    let ticket = stored_for(&locks, 5).await.unwrap().ticket().unwrap();
+    let job_id = stored_for(&locks, 5).await.unwrap().id().unwrap();
     guard.release().await.unwrap();
-    let job = async || locks.queue().get(ticket).await.unwrap().unwrap();
+    let job = async || locks.queue().get(job_id).await.unwrap().unwrap();
     let failure = eventually("the job fails", lock_tests::TIMEOUT, async || {
         job().await.last_error().is_some()
     });
@@ -158,12 +158,12 @@ async fn worker_with_invalid_ttl_does_not_consume_job_attempt() {
         ttl,
     };
     let guard = locks.lock("set").acquire().await.unwrap();
-    let ticket = with_setting(&replica(HOUR)).await.unwrap().ticket().unwrap();
+    let job_id = with_setting(&replica(HOUR)).await.unwrap().id().unwrap();
     guard.release().await.unwrap();
     let queue = locks.queue();
     let was_tried = async || {
         queue
-            .get(ticket)
+            .get(job_id)
             .await
             .unwrap()
             .is_some_and(|call| call.last_error().is_some())
@@ -171,9 +171,9 @@ async fn worker_with_invalid_ttl_does_not_consume_job_attempt() {
     let mistaken = locks.worker().state(replica(Duration::ZERO));
     let tried = eventually("it was tried", Duration::from_secs(30), was_tried);
     mistaken.run_until(tried).await.unwrap();
-    assert_eq!(queue.get(ticket).await.unwrap().unwrap().attempts_made(), 0);
+    assert_eq!(queue.get(job_id).await.unwrap().unwrap().attempts_made(), 0);
     let worker = locks.worker().state(replica(HOUR));
-    let ended = async { assert_eq!(queue.wait(ticket).await.unwrap(), JobOutcome::Done) };
+    let ended = async { assert_eq!(queue.wait(job_id).await.unwrap(), JobOutcome::Done) };
     worker.run_until(ended).await.unwrap();
 }
 

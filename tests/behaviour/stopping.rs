@@ -247,7 +247,7 @@ async fn job_that_fails_because_of_shutdown_uses_no_attempt() {
         let (fixture, gate) = (Fixture::memory().await, Gate::default());
         let queue = fixture.another_manager().queue();
         let traces = Traces::of_process();
-        let ticket = queue.enqueue(fails_when_lost(&gate, panics)).await.unwrap();
+        let job_id = queue.enqueue(fails_when_lost(&gate, panics)).await.unwrap();
         let worker = spawn(
             fixture
                 .manager()
@@ -259,7 +259,7 @@ async fn job_that_fails_because_of_shutdown_uses_no_attempt() {
         fixture.manager().shutdown(Duration::ZERO).await;
         worker.await.unwrap().unwrap();
         assert_eq!(queue.counts().await.unwrap().due, 1);
-        let warnings = traces.events(|event| event.is_warning() && event.shown("ticket") == [ticket.to_string()]);
+        let warnings = traces.events(|event| event.is_warning() && event.shown("job_id") == [job_id.to_string()]);
         assert!(warnings[0].fields.say(if panics { "on purpose" } else { "any error" }));
     }
 }

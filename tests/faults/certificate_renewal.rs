@@ -120,8 +120,8 @@ async fn job(#[state] locks: &LockManager) -> Result<(), LockError> {
 
 async fn run_job(locks: &LockManager) {
     let queue = locks.queue();
-    let ticket = queue.enqueue(job(locks)).await.unwrap();
-    let outcome = within(TIMEOUT, "the job", queue.wait(ticket)).await;
+    let job_id = queue.enqueue(job(locks)).await.unwrap();
+    let outcome = within(TIMEOUT, "the job", queue.wait(job_id)).await;
     assert_eq!(outcome.unwrap(), JobOutcome::Done);
 }
 

@@ -192,8 +192,8 @@ pub(crate) async fn read_schedules(locks: &LockManager) {
 
 async fn run_job(locks: &LockManager, note: &str) {
     let queue = locks.queue();
-    let ticket = queue.enqueue(ship(locks, 1, note.into())).await.unwrap();
-    let ended = within(TIMEOUT, "the job", queue.wait(ticket));
+    let job_id = queue.enqueue(ship(locks, 1, note.into())).await.unwrap();
+    let ended = within(TIMEOUT, "the job", queue.wait(job_id));
     locks.worker().state(locks.clone()).run_until(ended).await.unwrap();
 }
 
@@ -217,10 +217,10 @@ async fn read_jobs(locks: &LockManager) {
     let due = list(JobState::Due).await;
     assert_eq!(due.len(), 2);
     let coalesced = queue.enqueue(ship(locks, 2, "second".into())).await.unwrap();
-    assert!(due.iter().any(|job| job.ticket() == coalesced));
+    assert!(due.iter().any(|job| job.id() == coalesced));
     let done = within(TIMEOUT, "the jobs", async {
         for job in due {
-            assert_eq!(queue.wait(job.ticket()).await.unwrap(), JobOutcome::Done);
+            assert_eq!(queue.wait(job.id()).await.unwrap(), JobOutcome::Done);
         }
     });
     locks.worker().state(locks.clone()).run_until(done).await.unwrap();

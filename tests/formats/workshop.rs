@@ -92,7 +92,7 @@ pub(crate) async fn read(fixture: &Fixture) {
     }
     let done = within(TIMEOUT, "the jobs", async {
         for job in &jobs {
-            assert_eq!(queue.wait(job.ticket()).await.unwrap(), JobOutcome::Done);
+            assert_eq!(queue.wait(job.id()).await.unwrap(), JobOutcome::Done);
         }
     });
     let worker = locks.worker().state(locks.clone()).state(Version::New).state(Brush);

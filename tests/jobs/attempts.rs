@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::jobs::{FailureReason, Job, JobOutcome, JobState, Outcome, Ticket};
+use lock_runtime::jobs::{FailureReason, Job, JobId, JobOutcome, JobState, Outcome};
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
 use lock_tests::{Fixture, Proxy, RedisServer, TIMEOUT, Topology, each_backend, eventually, within};
 use tokio::sync::Notify;
@@ -22,10 +22,10 @@ use crate::support::{
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Polls a job until it is dead. Returns the virtual time of each attempt, and the dead letter.
-async fn attempt_times(locks: &LockManager, ticket: Ticket) -> (Vec<Duration>, Job) {
+async fn attempt_times(locks: &LockManager, job_id: JobId) -> (Vec<Duration>, Job) {
     let (started, mut moments) = (Instant::now(), Vec::new());
     loop {
-        let job = get_job(locks, ticket).await;
+        let job = get_job(locks, job_id).await;
         while moments.len() < usize::try_from(job.attempts_made()).unwrap() {
             moments.push(started.elapsed());
         }
@@ -51,9 +51,9 @@ async fn job_blocked_for_one_hour_runs_after_release() {
     let outcome = ship_seven_attempts(&shop, 7, "patient".into(), Action::Succeed)
         .await
         .unwrap();
-    let (ticket, worker) = (outcome.ticket().unwrap(), shop.work(&locks));
+    let (job_id, worker) = (outcome.id().unwrap(), shop.work(&locks));
     tokio::time::sleep(HOUR).await;
-    let job = get_job(&locks, ticket).await;
+    let job = get_job(&locks, job_id).await;
     assert_eq!((job.cause(), job.attempts_made()), (None, 0));
 
     guard.release().await.unwrap();
@@ -71,13 +71,10 @@ async fn failing_job_uses_all_attempts_with_growing_backoff() {
         let locks = LockManager::in_memory();
         let shop = Shop::new(&locks);
         let guard = hold_for_days(&locks).await;
-        let ticket = ship_seven_attempts(&shop, 7, "bad".into(), action)
-            .await
-            .unwrap()
-            .ticket();
+        let job_id = ship_seven_attempts(&shop, 7, "bad".into(), action).await.unwrap().id();
         guard.release().await.unwrap();
         let worker = shop.work(&locks);
-        let (moments, job) = attempt_times(&locks, ticket.unwrap()).await;
+        let (moments, job) = attempt_times(&locks, job_id.unwrap()).await;
         let pauses: Vec<Duration> = moments.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert!(pauses.iter().all(|pause| *pause >= ms(450)), "{pauses:?}");
         assert!(pauses[4] + pauses[5] > (pauses[0] + pauses[1]) * 2, "{pauses:?}");
@@ -100,7 +97,7 @@ async fn failing_job_is_retried_before_later_jobs_of_its_key() {
         let workers = [shop.work(locks), shop.work(fixture.another_manager())];
         guard.release().await.unwrap();
         until_done(locks, later).await;
-        until_done(locks, recovers.ticket().unwrap()).await;
+        until_done(locks, recovers.id().unwrap()).await;
         assert_eq!(shop.started(), ["recovers", "recovers", "recovers", "later"]);
         join_all(workers.map(WorkerTask::stop)).await;
     })
@@ -112,15 +109,15 @@ async fn job_is_retried_after_conflict_on_nested_lock() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let stock = hold_key(fixture.another_manager(), "stock").await;
-        let ticket = enqueue_with(fixture.another_manager(), "order:7", ship_from_stock(&shop, 7)).await;
+        let job_id = enqueue_with(fixture.another_manager(), "order:7", ship_from_stock(&shop, 7)).await;
         let worker = shop.work(locks);
         eventually("an attempt has failed", TIMEOUT, async || {
-            let job = get_job(locks, ticket).await;
+            let job = get_job(locks, job_id).await;
             job.last_error().is_some_and(|error| error.contains("stock"))
         })
         .await;
         stock.release().await.unwrap();
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_eq!(shop.finished(), ["from stock"]);
         worker.stop().await;
     })
@@ -152,17 +149,17 @@ async fn retry_backoff_is_capped() {
 async fn retry_backoff_has_jitter() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for order in 0..8 {
         let guard = hold(&locks, order).await;
         let outcome = ship_seven_attempts(&shop, order, format!("job {order}"), fail()).await;
-        tickets.push(outcome.unwrap().ticket().unwrap());
+        job_ids.push(outcome.unwrap().id().unwrap());
         guard.release().await.unwrap();
     }
     let worker = shop.work(&locks);
     let mut ends = Vec::new();
-    for ticket in tickets {
-        let job = attempt_times(&locks, ticket).await.1;
+    for job_id in job_ids {
+        let job = attempt_times(&locks, job_id).await.1;
         ends.push(job.died_at().unwrap());
     }
     ends.sort();
@@ -176,13 +173,13 @@ async fn job_blocked_by_held_lock_uses_no_attempt() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = ship_one_early_attempt(&shop, 7).await.unwrap().ticket().unwrap();
+        let job_id = ship_one_early_attempt(&shop, 7).await.unwrap().id().unwrap();
         let worker = shop.work(locks);
-        crate::support::until_postponed(locks, ticket).await;
-        let job = get_job(locks, ticket).await;
+        crate::support::until_postponed(locks, job_id).await;
+        let job = get_job(locks, job_id).await;
         assert_eq!((job.attempts_made(), job.last_error()), (0, None));
         guard.release().await.unwrap();
-        assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done);
+        assert_eq!(locks.queue().wait(job_id).await.unwrap(), JobOutcome::Done);
         worker.stop().await;
     })
     .await;
@@ -196,13 +193,13 @@ async fn worker_disconnected_before_body_uses_no_attempt() {
         let url = url.unwrap_or_else(|| fixture.database().unwrap().url());
         let locks = &LockManager::builder().url(url).owner("near").connect().await.unwrap();
         let (shop, guard) = (Shop::new(locks), hold(locks, 7).await);
-        let ticket = ship_one_early_attempt(&shop, 7).await.unwrap().ticket().unwrap();
+        let job_id = ship_one_early_attempt(&shop, 7).await.unwrap().id().unwrap();
         let cut_off = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(ms(500)));
-        crate::support::until_postponed(locks, ticket).await;
+        crate::support::until_postponed(locks, job_id).await;
         fixture.proxies()[0].freeze();
         let worker = shop.work(locks);
         guard.release().await.unwrap();
-        assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done);
+        assert_eq!(locks.queue().wait(job_id).await.unwrap(), JobOutcome::Done);
         fixture.proxies()[0].thaw();
         worker.stop().await;
         cut_off.stop().await;
@@ -221,16 +218,16 @@ async fn job_with_invalid_option_becomes_dead_letter_after_one_hour() {
     let locks = &builder().connect().await.unwrap();
     let wrong = builder().default_ttl(ms(1_000)).connect().await.unwrap();
     let (shop, guard) = (Shop::new(locks), hold(locks, 7).await);
-    let ticket = ship_slowly(&shop, 7).await.unwrap().ticket().unwrap();
+    let job_id = ship_slowly(&shop, 7).await.unwrap().id().unwrap();
     guard.release().await.unwrap();
     let traces = lock_tests::traces::Traces::of_process();
     let worker = shop.work(&wrong);
     for (minutes, cause) in [(59, None), (2, Some(FailureReason::Refused))] {
         tokio::time::sleep(HOUR / 60 * minutes).await;
-        let job = get_job(locks, ticket).await;
+        let job = get_job(locks, job_id).await;
         assert_eq!(job.cause(), cause);
         assert!(job.last_error().unwrap().contains("renew"), "{job:?}");
-        let warnings = traces.events(|event| event.is_warning() && event.shown("ticket") == [ticket.to_string()]);
+        let warnings = traces.events(|event| event.is_warning() && event.shown("job_id") == [job_id.to_string()]);
         assert!(warnings[0].fields.say("could not start") && warnings[0].fields.say("renew"));
     }
     worker.stop().await;
@@ -259,9 +256,9 @@ async fn batch(
 
 async fn run_poison_batch(fixture: Fixture, port: u16) {
     let (locks, kill) = (fixture.manager(), Arc::new(Notify::new()));
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for number in 0..4 {
-        tickets.push(enqueue_with(locks, &format!("batch:{number}"), batch(locks, &kill, number)).await);
+        job_ids.push(enqueue_with(locks, &format!("batch:{number}"), batch(locks, &kill, number)).await);
     }
     let workers = async {
         loop {
@@ -283,7 +280,7 @@ async fn run_poison_batch(fixture: Fixture, port: u16) {
         }
     };
     let queue = locks.queue();
-    let outcomes = join_all(tickets.iter().map(async |ticket| queue.wait(*ticket).await.unwrap()));
+    let outcomes = join_all(job_ids.iter().map(async |job_id| queue.wait(*job_id).await.unwrap()));
     let outcomes = tokio::select! {
         outcomes = within(TIMEOUT * 2, "the jobs end", outcomes) => outcomes,
         () = workers => unreachable!(),

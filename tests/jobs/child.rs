@@ -1,6 +1,6 @@
 //! Child processes that enqueue or run jobs, for tests to kill.
 
-use lock_runtime::jobs::Ticket;
+use lock_runtime::jobs::JobId;
 use lock_tests::common::LONG;
 use lock_tests::process::{self, Piped};
 use lock_tests::{Backend, Proxy, RedisServer, Server};
@@ -113,18 +113,18 @@ impl Servers {
     }
 
     /// Enqueues jobs from a child process, and leaves their lock free.
-    pub(crate) fn enqueue_in_child(&self, namespace: &str, order: u64, names: &[&str]) -> Vec<Ticket> {
+    pub(crate) fn enqueue_in_child(&self, namespace: &str, order: u64, names: &[&str]) -> Vec<JobId> {
         self.foreign_acquire(namespace, order);
         let mut child = Child::enqueue(&self.url(), self, namespace, order, names);
-        let tickets = names.iter().map(|_| {
+        let job_ids = names.iter().map(|_| {
             let line = child.line();
-            let ticket = line.strip_prefix("stored ").unwrap_or_else(|| panic!("{line}"));
-            ticket.parse().unwrap()
+            let job_id = line.strip_prefix("stored ").unwrap_or_else(|| panic!("{line}"));
+            job_id.parse().unwrap()
         });
-        let tickets = tickets.collect();
+        let job_ids = job_ids.collect();
         child.finish();
         self.foreign_release(namespace, order);
-        tickets
+        job_ids
     }
 
     /// The lines that the bodies have logged.

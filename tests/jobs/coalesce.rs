@@ -4,14 +4,14 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_runtime::jobs::Ticket;
+use lock_runtime::jobs::JobId;
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, Topology, each_backend, eventually, on_each_server};
 
 use crate::functions::{rebuild, rebuild_with_retries, ship};
-use crate::support::{Action, Shop, counts, fail, get_job, hold, ticket_of, until_dead, until_done, waiting};
+use crate::support::{Action, Shop, counts, fail, get_job, hold, id_of, until_dead, until_done, waiting};
 
-async fn request(shop: &Shop, name: &str, action: Action) -> Ticket {
+async fn request(shop: &Shop, name: &str, action: Action) -> JobId {
     let queue = shop.as_ref().queue();
     queue.enqueue(rebuild(shop, 7, name.into(), action)).await.unwrap()
 }
@@ -25,7 +25,7 @@ async fn equal_calls_during_run_cause_one_more_run() {
         shop.until_running(1).await;
         let third = fixture.builder().connect().await.unwrap();
         let shops = [locks, fixture.another_manager(), &third].map(|locks| shop.with_manager(locks));
-        let mut tickets = HashSet::new();
+        let mut job_ids = HashSet::new();
         for _ in 0..10 {
             let calls = shops
                 .iter()
@@ -33,11 +33,11 @@ async fn equal_calls_during_run_cause_one_more_run() {
                 .zip(0..100)
                 .map(async |(shop, number)| match number % 2 {
                     0 => request(shop, "index", Action::Gate).await,
-                    _ => ticket_of(rebuild(shop, 7, "index".into(), Action::Gate).await),
+                    _ => id_of(rebuild(shop, 7, "index".into(), Action::Gate).await),
                 });
-            tickets.extend(join_all(calls).await);
+            job_ids.extend(join_all(calls).await);
         }
-        let [next] = Vec::from_iter(tickets)[..] else {
+        let [next] = Vec::from_iter(job_ids)[..] else {
             panic!("more than one job");
         };
         assert_ne!(next, running);
@@ -53,22 +53,22 @@ async fn equal_calls_during_run_cause_one_more_run() {
 async fn only_last_job_with_same_function_and_arguments_is_shared() {
     each_backend(async |fixture| {
         let (queue, shop) = (fixture.manager().queue(), Shop::new(fixture.manager()));
-        let mut tickets = Vec::new();
+        let mut job_ids = Vec::new();
         for name in ["a", "a", "b", "a"] {
-            tickets.push(request(&shop, name, Action::Succeed).await);
+            job_ids.push(request(&shop, name, Action::Succeed).await);
         }
         let other_function = rebuild_with_retries(&shop, 7, "a".into(), Action::Succeed);
-        tickets.push(queue.enqueue(other_function).await.unwrap());
+        job_ids.push(queue.enqueue(other_function).await.unwrap());
         for _ in 0..2 {
-            tickets.push(
+            job_ids.push(
                 queue
                     .enqueue(ship(&shop, 7, "a".into(), Action::Succeed))
                     .await
                     .unwrap(),
             );
         }
-        assert_eq!(tickets[0], tickets[1]);
-        assert_eq!(HashSet::<Ticket>::from_iter(tickets).len(), 6);
+        assert_eq!(job_ids[0], job_ids[1]);
+        assert_eq!(HashSet::<JobId>::from_iter(job_ids).len(), 6);
     })
     .await;
 }
@@ -102,12 +102,12 @@ async fn job_that_waits_for_its_lock_is_shared_and_has_no_error() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let (guard, worker) = (hold(locks, 7).await, shop.work(locks));
-        let ticket = request(&shop, "index", Action::Succeed).await;
-        crate::support::until_postponed(locks, ticket).await;
-        assert_eq!(get_job(locks, ticket).await.last_error(), None);
-        assert_eq!(request(&shop, "index", Action::Succeed).await, ticket);
+        let job_id = request(&shop, "index", Action::Succeed).await;
+        crate::support::until_postponed(locks, job_id).await;
+        assert_eq!(get_job(locks, job_id).await.last_error(), None);
+        assert_eq!(request(&shop, "index", Action::Succeed).await, job_id);
         guard.release().await.unwrap();
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         worker.stop().await;
     })
     .await;
@@ -124,9 +124,9 @@ async fn order_of_map_entries_does_not_matter_but_order_of_list_does() {
         let tags = values.map(|value| (0..20).map(|key| (key, value)).collect());
         queue.enqueue(tag(tags.into())).await.unwrap()
     };
-    let ticket = call([u128::MAX, u128::MAX - 1]).await;
-    assert_eq!(call([u128::MAX, u128::MAX - 1]).await, ticket);
-    assert_ne!(call([u128::MAX - 1, u128::MAX]).await, ticket);
+    let job_id = call([u128::MAX, u128::MAX - 1]).await;
+    assert_eq!(call([u128::MAX, u128::MAX - 1]).await, job_id);
+    assert_ne!(call([u128::MAX - 1, u128::MAX]).await, job_id);
 }
 
 #[tokio::test]
@@ -149,11 +149,11 @@ async fn lost_reply_or_dropped_call_leaves_one_shared_job() {
         eventually("the job", TIMEOUT, async || waiting(locks).await == 1).await;
         proxy.assert_lost_replies(1).await;
         proxy.lose_reply_to(enqueue);
-        let ticket = request(&shop, "index", Action::Succeed).await;
+        let job_id = request(&shop, "index", Action::Succeed).await;
         proxy.assert_lost_replies(2).await;
         // The shutdown would wait for a withdrawal of the job.
         first.shutdown(TIMEOUT).await;
-        get_job(locks, ticket).await;
+        get_job(locks, job_id).await;
         assert_eq!(waiting(locks).await, 1);
     }
 }

@@ -106,10 +106,10 @@ async fn full_queue_refuses_new_job_but_not_coalesced_call() {
         let locks = fixture.builder().max_jobs(1).connect().await.unwrap();
         let (queue, shop) = (locks.queue(), Shop::new(&locks));
         let call = |order| crate::functions::rebuild(&shop, order, "job".into(), Action::Succeed);
-        let ticket = queue.enqueue(call(1)).await.unwrap();
+        let job_id = queue.enqueue(call(1)).await.unwrap();
         let refused = queue.enqueue(call(2)).await;
         assert!(matches!(refused, Err(LockError::QueueFull { .. })), "{refused:?}");
-        assert_eq!(queue.enqueue(call(1)).await.unwrap(), ticket);
+        assert_eq!(queue.enqueue(call(1)).await.unwrap(), job_id);
         assert_eq!(waiting(&locks).await, 1);
     })
     .await;

@@ -49,19 +49,19 @@ async fn held_lock_enqueues_job_without_running_body() {
     each_backend(async |fixture| {
         let (shop, started) = (Shop::new(fixture.manager()), Stopwatch::start());
         let _held = hold(fixture.another_manager(), 7).await;
-        let ticket = shop.enqueue(7, "later", Action::Succeed).await;
+        let job_id = shop.enqueue(7, "later", Action::Succeed).await;
         assert!(started.elapsed() < BELOW_POLL_INTERVAL);
         assert_eq!(shop.started(), [""; 0]);
         assert_eq!(counts(fixture.manager()).await, [1, 0, 0, 0]);
-        let job = get_job(fixture.another_manager(), ticket).await;
-        assert_eq!(job.ticket(), ticket);
+        let job = get_job(fixture.another_manager(), job_id).await;
+        assert_eq!(job.id(), job_id);
         assert_eq!(job.state(), JobState::Due);
         assert_eq!(job.key().as_str(), key(7));
         let function = job.function().unwrap();
         assert!(function.ends_with("::functions::ship"), "{function}");
         assert_eq!((job.cause(), job.last_error(), job.worker()), (None, None, None));
         // Identical calls are not deduplicated.
-        assert_ne!(shop.enqueue(7, "later", Action::Succeed).await, ticket);
+        assert_ne!(shop.enqueue(7, "later", Action::Succeed).await, job_id);
         assert_eq!(counts(fixture.manager()).await, [2, 0, 0, 0]);
     })
     .await;
@@ -83,16 +83,16 @@ async fn default_is_twenty_attempts() {
 }
 
 #[tokio::test]
-async fn custom_return_type_carries_ticket() {
+async fn custom_return_type_carries_id() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
-        let Receipt::Later(ticket) = ship_with_receipt(&shop, 7).await.unwrap() else {
+        let Receipt::Later(job_id) = ship_with_receipt(&shop, 7).await.unwrap() else {
             panic!("the call ran, although its lock is held");
         };
         let worker = shop.work(locks);
         guard.release().await.unwrap();
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_eq!(shop.finished(), ["with receipt"]);
         worker.stop().await;
     })
@@ -122,10 +122,10 @@ async fn jobs_run_for_keys_with_special_characters() {
             let mut outcome = Box::pin(outcome);
             poll_until(&mut outcome, shop.until_running(1)).await;
             let stored = ship_traced(&shop, name.to_owned(), Action::Succeed).await.unwrap();
-            let ticket = stored.ticket().unwrap_or_else(|| panic!("{name:?} was not enqueued"));
+            let job_id = stored.id().unwrap_or_else(|| panic!("{name:?} was not enqueued"));
             shop.open_gate(1);
             outcome.await.unwrap();
-            until_done(locks, ticket).await;
+            until_done(locks, job_id).await;
         }
         assert_eq!(counts(locks).await, [0; 4]);
         worker.stop().await;
@@ -139,7 +139,7 @@ async fn in_memory_jobs_outlive_their_manager() {
     let locks = LockManager::connect(URL).await.unwrap();
     let shop = Shop::new(&locks);
     let guard = hold(&locks, 7).await;
-    let ticket = shop.enqueue(7, "later", Action::Succeed).await;
+    let job_id = shop.enqueue(7, "later", Action::Succeed).await;
     guard.release().await.unwrap();
     locks.shutdown(TIMEOUT).await;
     // Drop every handle to the in-memory store.
@@ -149,7 +149,7 @@ async fn in_memory_jobs_outlive_their_manager() {
     assert_eq!(counts(&locks).await, [1, 0, 0, 0]);
     let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
-    until_done(&locks, ticket).await;
+    until_done(&locks, job_id).await;
     assert_eq!(shop.finished(), ["later"]);
     worker.stop().await;
 }
@@ -186,18 +186,18 @@ async fn cancelled_caller_enqueues_at_most_once() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
-        let (mut tickets, mut gave_up) = (0, 0);
+        let (mut job_ids, mut gave_up) = (0, 0);
         for point in DropPoint::all().take(15) {
             let call = ship(&shop, 7, format!("job {point:?}"), Action::Succeed);
             match drop_at(point, call).await {
-                Some(outcome) => tickets += u64::from(outcome.unwrap().ticket().is_some()),
+                Some(outcome) => job_ids += u64::from(outcome.unwrap().id().is_some()),
                 None => gave_up += 1,
             }
         }
-        assert!(tickets > 0 && gave_up > 0, "{tickets}, {gave_up}");
+        assert!(job_ids > 0 && gave_up > 0, "{job_ids}, {gave_up}");
         let last = shop.enqueue(7, "last", Action::Succeed).await;
         let stored = waiting(locks).await;
-        assert!(stored > tickets && stored <= tickets + gave_up + 1, "{stored} calls");
+        assert!(stored > job_ids && stored <= job_ids + gave_up + 1, "{stored} calls");
         let worker = shop.work(locks);
         guard.release().await.unwrap();
         until_done(locks, last).await;
@@ -241,10 +241,10 @@ fn job_outlives_runtime_of_its_caller() {
         let guard = hold(fixture.another_manager(), 7).await;
         let caller = shop.clone();
         let thread = std::thread::spawn(move || runtime().block_on(caller.enqueue(7, "job", Action::Succeed)));
-        let ticket = tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
+        let job_id = tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
         guard.release().await.unwrap();
         let worker = shop.work(locks);
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         worker.stop().await;
     }));
 }

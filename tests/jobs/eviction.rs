@@ -15,15 +15,15 @@ async fn evict(keys: &[&str]) -> usize {
     let worker = shop.work(fixture.another_manager());
     let failed = shop.enqueue_free(1, "failed", Action::Fail("no".to_owned())).await;
     until_dead(locks, failed).await;
-    let mut tickets = vec![shop.enqueue_free(1, "1a", Action::Gate).await];
+    let mut job_ids = vec![shop.enqueue_free(1, "1a", Action::Gate).await];
     shop.until_running(1).await;
-    tickets.push(shop.enqueue(1, "1b", Action::Succeed).await);
-    tickets.push(shop.enqueue(1, "1c", Action::Succeed).await);
+    job_ids.push(shop.enqueue(1, "1b", Action::Succeed).await);
+    job_ids.push(shop.enqueue(1, "1c", Action::Succeed).await);
     let holder = hold(locks, 2).await;
-    tickets.push(shop.enqueue(2, "2a", Action::Succeed).await);
-    tickets.push(shop.enqueue(2, "2b", Action::Succeed).await);
+    job_ids.push(shop.enqueue(2, "2a", Action::Succeed).await);
+    job_ids.push(shop.enqueue(2, "2b", Action::Succeed).await);
 
-    crate::support::until_postponed(locks, tickets[3]).await;
+    crate::support::until_postponed(locks, job_ids[3]).await;
     let names = keys
         .iter()
         .map(|key| format!("lock:distributed-lock:{{queue:lock:}}:{key}"));
@@ -40,12 +40,12 @@ async fn evict(keys: &[&str]) -> usize {
     ];
     shop.open_gate(1);
     holder.release().await.unwrap();
-    for ticket in later {
-        until_done(locks, ticket).await;
+    for job_id in later {
+        until_done(locks, job_id).await;
     }
     let mut died = 0;
-    for ticket in tickets.into_iter().skip(1) {
-        match until_ended(locks, ticket).await {
+    for job_id in job_ids.into_iter().skip(1) {
+        match until_ended(locks, job_id).await {
             JobOutcome::Done => {}
             JobOutcome::Dead { error, .. } if error.contains("evicted") => died += 1,
             other => panic!("{other:?}"),

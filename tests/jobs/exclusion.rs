@@ -12,9 +12,9 @@ async fn job_never_runs_while_guard_holds_its_lock() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guard = hold(fixture.another_manager(), 7).await;
         shop.mark_held(7, true);
-        let mut tickets = Vec::new();
+        let mut job_ids = Vec::new();
         for number in 0..25 {
-            tickets.push(shop.enqueue(7, &format!("job {number}"), Action::Sleep { ms: 1 }).await);
+            job_ids.push(shop.enqueue(7, &format!("job {number}"), Action::Sleep { ms: 1 }).await);
         }
         let one = shop.work(locks);
         let two = shop.work(fixture.another_manager());
@@ -29,8 +29,8 @@ async fn job_never_runs_while_guard_holds_its_lock() {
         }
         shop.mark_held(7, false);
         guard.release().await.unwrap();
-        for ticket in tickets {
-            until_done(locks, ticket).await;
+        for job_id in job_ids {
+            until_done(locks, job_id).await;
         }
         assert_exclusive(&shop);
         one.stop().await;
@@ -50,20 +50,20 @@ async fn jobs_and_direct_calls_for_one_key_never_overlap() {
             let locks = [fixture.manager(), fixture.another_manager()][caller % 2];
             let shop = shop.with_manager(locks);
             callers.push(spawn(async move {
-                let mut tickets = Vec::new();
+                let mut job_ids = Vec::new();
                 for number in 0..8 {
                     let name = format!("{caller}: {number}");
                     let outcome = ship(&shop, 7, name, Action::Sleep { ms: 1 }).await.unwrap();
-                    tickets.extend(outcome.ticket());
+                    job_ids.extend(outcome.id());
                 }
-                tickets
+                job_ids
             }));
         }
         let mut stored = 0;
         for caller in callers {
-            for ticket in caller.await.unwrap() {
+            for job_id in caller.await.unwrap() {
                 stored += 1;
-                until_done(fixture.manager(), ticket).await;
+                until_done(fixture.manager(), job_id).await;
             }
         }
         assert!(stored > 0, "no call was enqueued, so the test proves nothing");
@@ -82,7 +82,7 @@ async fn jobs_and_direct_calls_for_one_key_never_overlap() {
 async fn job_acquires_lock_through_manager_of_its_worker() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
+        let job_id = shop.enqueue_free(7, "gate", Action::Gate).await;
         // The manager inside the state uses another namespace.
         let elsewhere = fixture.builder().namespace("elsewhere:").connect().await.unwrap();
         let worker = fixture.another_manager().worker().state(shop.with_manager(&elsewhere));
@@ -92,7 +92,7 @@ async fn job_acquires_lock_through_manager_of_its_worker() {
         assert_eq!(holder.owner(), "two");
         assert!(elsewhere.inspect(key(7)).await.unwrap().is_none());
         shop.open_gate(1);
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         hold(locks, 7).await.release().await.unwrap();
         worker.stop().await;
     })
@@ -104,10 +104,10 @@ async fn reentrant_job_can_reenter_its_lock() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = ship_around(&shop, 7).await.unwrap().ticket().unwrap();
+        let job_id = ship_around(&shop, 7).await.unwrap().id().unwrap();
         let worker = shop.work(locks);
         guard.release().await.unwrap();
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_eq!(shop.finished(), ["inside"]);
         worker.stop().await;
     })
@@ -130,11 +130,11 @@ async fn job_waits_for_key_that_it_was_enqueued_with() {
         let locks = fixture.manager();
         let guard = crate::support::hold_key(fixture.another_manager(), "acme:order:7").await;
         let enqueue = async { locks.queue().enqueue(ship_for_tenant(7)).await };
-        let ticket = TENANT.scope("acme", enqueue).await.unwrap();
+        let job_id = TENANT.scope("acme", enqueue).await.unwrap();
         let worker = crate::support::WorkerTask::start(locks.worker());
         lock_tests::until_waited_for(locks, "acme:order:7").await;
         guard.release().await.unwrap();
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         worker.stop().await;
     })
     .await;

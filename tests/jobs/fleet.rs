@@ -4,7 +4,7 @@ use std::future::pending;
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{Ticket, Worker};
+use lock_runtime::jobs::{JobId, Worker};
 use lock_tests::common::LONG;
 use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, Topology, eventually, on_each_server, poll_until};
 use tokio::time::sleep;
@@ -60,7 +60,7 @@ impl Fleet {
         .await;
     }
 
-    async fn enqueue(&self, order: u64, action: Action) -> Ticket {
+    async fn enqueue(&self, order: u64, action: Action) -> JobId {
         let call = ship(&self.shop, order, order.to_string(), action);
         self.fixture.manager().queue().enqueue(call).await.unwrap()
     }

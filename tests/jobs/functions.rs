@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::jobs::{Outcome, Queued, Ticket};
+use lock_runtime::jobs::{JobId, Outcome, Queued};
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -94,12 +94,12 @@ pub(crate) async fn ship_from_stock(#[state] shop: &Shop, order: u64) -> Result<
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Receipt {
     Shipped,
-    Later(Ticket),
+    Later(JobId),
 }
 
 impl Queued for Receipt {
-    fn queued(ticket: Ticket) -> Receipt {
-        Receipt::Later(ticket)
+    fn queued(job_id: JobId) -> Receipt {
+        Receipt::Later(job_id)
     }
 }
 

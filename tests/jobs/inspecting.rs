@@ -4,11 +4,11 @@ use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{Cancellation, Job, JobOutcome, JobState, Ticket};
+use lock_runtime::jobs::{Cancellation, Job, JobId, JobOutcome, JobState};
 use lock_tests::{Stopwatch, TIMEOUT, each_backend, eventually, spawn};
 
 use crate::functions::ship_short_delay;
-use crate::support::{Action, Shop, counts, fail, hold, key, ms, promptly, unknown_ticket, until_dead, until_ended};
+use crate::support::{Action, Shop, counts, fail, hold, key, ms, promptly, unknown_id, until_dead, until_ended};
 
 #[tokio::test]
 async fn counts_report_jobs_by_state() {
@@ -47,7 +47,7 @@ async fn due_job_is_listed_and_its_age_grows() {
         let queue = locks.queue();
         let page = queue.list(JobState::Due, 0, 10).await.unwrap();
         assert_eq!(page.len(), 1);
-        assert_eq!(Some(page[0].ticket()), outcome.ticket());
+        assert_eq!(Some(page[0].id()), outcome.id());
         assert_eq!(page[0].state(), JobState::Due);
         let age = queue.counts().await.unwrap().oldest_due.unwrap();
         assert!(age < TIMEOUT, "{age:?}");
@@ -66,14 +66,14 @@ async fn list_and_get_return_details_of_due_job() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
         let before = SystemTime::now() - ms(1_000);
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+        let job_id = shop.enqueue(7, "job", Action::Succeed).await;
         let queue = locks.queue();
         let page = queue.list(JobState::Due, 0, 10).await.unwrap();
         assert_eq!(page.len(), 1);
         let job = &page[0];
         assert_eq!((job.lease_expires_at(), job.died_at()), (None, None));
-        assert_eq!(Some(job), queue.get(ticket).await.unwrap().as_ref());
-        assert_eq!(job.ticket(), ticket);
+        assert_eq!(Some(job), queue.get(job_id).await.unwrap().as_ref());
+        assert_eq!(job.id(), job_id);
         assert_eq!(job.key().as_str(), key(7));
         assert_eq!((job.attempts_made(), job.max_attempts()), (0, 20));
         assert!(job.enqueued_at() >= before && job.enqueued_at() <= SystemTime::now() + ms(1_000));
@@ -90,10 +90,10 @@ async fn paginated_list_returns_each_job_once_in_order() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let mut guards = Vec::new();
-        let mut tickets = HashSet::new();
+        let mut job_ids = HashSet::new();
         for order in 0..10 {
             guards.push(hold(fixture.another_manager(), order).await);
-            tickets.insert(shop.enqueue(order, &format!("job {order}"), Action::Succeed).await);
+            job_ids.insert(shop.enqueue(order, &format!("job {order}"), Action::Succeed).await);
         }
         let queue = locks.queue();
         let mut seen = Vec::new();
@@ -103,7 +103,7 @@ async fn paginated_list_returns_each_job_once_in_order() {
             seen.extend(page);
         }
         assert!(seen.is_sorted_by_key(Job::next_attempt_at));
-        assert_eq!(seen.iter().map(Job::ticket).collect::<HashSet<_>>(), tickets);
+        assert_eq!(seen.iter().map(Job::id).collect::<HashSet<_>>(), job_ids);
         assert_eq!(queue.list(JobState::Due, 0, 0).await.unwrap(), []);
         assert_eq!(queue.list(JobState::Due, 0, u32::MAX).await.unwrap().len(), 10);
     })
@@ -111,21 +111,21 @@ async fn paginated_list_returns_each_job_once_in_order() {
 }
 
 #[tokio::test]
-async fn queue_operations_report_unknown_ticket_as_missing() {
+async fn queue_operations_report_unknown_id_as_missing() {
     each_backend(async |fixture| {
-        let (queue, ticket) = (fixture.manager().queue(), unknown_ticket());
-        assert_eq!(queue.get(ticket).await.unwrap(), None);
-        assert_eq!(until_ended(fixture.manager(), ticket).await, JobOutcome::Unknown);
-        assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::NotFound);
-        assert!(!queue.retry(ticket).await.unwrap());
+        let (queue, job_id) = (fixture.manager().queue(), unknown_id());
+        assert_eq!(queue.get(job_id).await.unwrap(), None);
+        assert_eq!(until_ended(fixture.manager(), job_id).await, JobOutcome::Unknown);
+        assert_eq!(queue.cancel(job_id).await.unwrap(), Cancellation::NotFound);
+        assert!(!queue.retry(job_id).await.unwrap());
     })
     .await;
 }
 
 /// Returns the outcome from a `Queue::wait` that starts before `action` ends the job.
-async fn outcome_after(locks: &LockManager, ticket: Ticket, action: impl Future<Output = ()>) -> JobOutcome {
+async fn outcome_after(locks: &LockManager, job_id: JobId, action: impl Future<Output = ()>) -> JobOutcome {
     let queue = locks.queue();
-    let mut wait = Box::pin(queue.wait(ticket));
+    let mut wait = Box::pin(queue.wait(job_id));
     let early = tokio::time::timeout(ms(200), wait.as_mut()).await;
     assert!(early.is_err(), "{early:?}");
     action.await;
@@ -137,12 +137,12 @@ async fn wait_reports_cancellation() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let _held = hold(fixture.another_manager(), 7).await;
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-        let end = outcome_after(fixture.another_manager(), ticket, async {
-            locks.queue().cancel(ticket).await.unwrap();
+        let job_id = shop.enqueue(7, "job", Action::Succeed).await;
+        let end = outcome_after(fixture.another_manager(), job_id, async {
+            locks.queue().cancel(job_id).await.unwrap();
         });
         assert_eq!(end.await, JobOutcome::Cancelled);
-        assert_eq!(until_ended(locks, ticket).await, JobOutcome::Cancelled);
+        assert_eq!(until_ended(locks, job_id).await, JobOutcome::Cancelled);
     })
     .await;
 }
@@ -156,9 +156,9 @@ async fn wait_returns_promptly_when_job_finishes() {
         let mut waited = Duration::ZERO;
         for _ in 0..ROUNDS {
             let guard = hold(fixture.another_manager(), 7).await;
-            let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+            let job_id = shop.enqueue(7, "job", Action::Succeed).await;
             let mut released = Stopwatch::start();
-            let end = outcome_after(fixture.another_manager(), ticket, async {
+            let end = outcome_after(fixture.another_manager(), job_id, async {
                 released = Stopwatch::start();
                 guard.release().await.unwrap();
             });
@@ -177,17 +177,17 @@ async fn all_waiters_get_outcome_of_job() {
     each_backend(async |fixture| {
         let shop = Shop::new(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+        let job_id = shop.enqueue(7, "job", Action::Succeed).await;
         let waiters: Vec<_> = (0..10)
             .map(|number| {
                 let locks = [fixture.manager(), fixture.another_manager()][number % 2];
                 let queue = locks.queue();
-                spawn(async move { queue.wait(ticket).await })
+                spawn(async move { queue.wait(job_id).await })
             })
             .collect();
         // A cancelled wait must affect neither the job nor the other waiters.
         let queue = fixture.manager().queue();
-        tokio::time::timeout(ms(100), queue.wait(ticket)).await.unwrap_err();
+        tokio::time::timeout(ms(100), queue.wait(job_id)).await.unwrap_err();
         let worker = shop.work(fixture.manager());
         guard.release().await.unwrap();
         for waiter in waiters {

@@ -17,17 +17,17 @@ const LEASE: Duration = ms(3_000);
 async fn body_longer_than_job_ttl_runs_once() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "slow", Action::Sleep { ms: 4_000 }).await;
+        let job_id = shop.enqueue_free(7, "slow", Action::Sleep { ms: 4_000 }).await;
         let one = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
         shop.until_running(1).await;
         let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
         let queue = locks.queue();
-        while let Some(job) = queue.get(ticket).await.unwrap() {
+        while let Some(job) = queue.get(job_id).await.unwrap() {
             let stands = (job.state(), job.worker(), job.attempts_made());
             assert_eq!(stands, (JobState::Running, Some("one"), 0));
             tokio::time::sleep(ms(20)).await;
         }
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_eq!(shop.runs("slow"), 1);
         assert_exclusive(&shop);
         one.stop().await;
@@ -40,10 +40,10 @@ async fn body_longer_than_job_ttl_runs_once() {
 async fn body_blocking_one_of_two_threads_keeps_job_lease() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
+        let job_id = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
         let one = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
         let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_eq!(shop.runs("busy"), 1);
         assert_exclusive(&shop);
         one.stop().await;
@@ -57,7 +57,7 @@ async fn body_blocking_one_of_two_threads_keeps_job_lease() {
 async fn body_blocking_only_thread_keeps_job_lease(backend: Backend) {
     let fixture = Fixture::of(backend).await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-    let ticket = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
+    let job_id = shop.enqueue_free(7, "busy", Action::Block { ms: 4_000 }).await;
     let busy = shop.worker(fixture.another_manager()).job_ttl(LEASE);
     // This worker gets its own single-threaded runtime.
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -67,7 +67,7 @@ async fn body_blocking_only_thread_keeps_job_lease(backend: Backend) {
     });
     shop.until_started(1).await;
     let other = WorkerTask::start(shop.worker(locks).job_ttl(LEASE));
-    until_done(locks, ticket).await;
+    until_done(locks, job_id).await;
     assert_eq!(shop.runs("busy"), 1);
     assert_exclusive(&shop);
     let _ = stop.send(());
@@ -84,7 +84,7 @@ async fn body_blocking_only_thread_keeps_job_lease(backend: Backend) {
 fn resumed_worker_does_not_rerun_jobs_finished_elsewhere(backend: Backend) {
     let servers = Servers::start(backend);
     let namespace = "sleeper:";
-    let tickets = servers.enqueue_in_child(namespace, 1, &["job", "next"]);
+    let job_ids = servers.enqueue_in_child(namespace, 1, &["job", "next"]);
     let mut sleeper = Child::work_gated(&servers.url(), &servers, namespace);
     assert_eq!(sleeper.line(), "begins job");
     sleeper.pause();
@@ -101,7 +101,7 @@ fn resumed_worker_does_not_rerun_jobs_finished_elsewhere(backend: Backend) {
     // The resumed worker has lost its lease, but must still run new jobs.
     survivor.finish();
     let third = servers.enqueue_in_child(namespace, 1, &["third"]);
-    assert_eq!((tickets.len(), third.len()), (2, 1));
+    assert_eq!((job_ids.len(), third.len()), (2, 1));
     sleeper.open_gate();
     eventually_blocking("the resumed worker runs a new job", TIMEOUT, || {
         sleeper.open_gate();
@@ -125,16 +125,16 @@ async fn worker_disconnected_before_body_skips_job_finished_elsewhere(backend: B
     let cut_off = LockManager::connect(&proxy.url()).await.unwrap();
     let direct = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&direct);
-    let ticket = shop.enqueue_retrying(7, "job", Action::Succeed).await;
+    let job_id = shop.enqueue_retrying(7, "job", Action::Succeed).await;
     eventually("the job is due", TIMEOUT, async || counts(&direct).await[0] == 1).await;
     // The worker leases the job, but its acquire request is delayed until that lease has expired.
     proxy.freeze_before_the(1, "lock:order:7");
     let late = WorkerTask::start(shop.worker(&cut_off).job_ttl(ms(500)));
     eventually("the worker requests the lock", TIMEOUT, async || proxy.is_frozen()).await;
-    let claimed = direct.queue().get(ticket).await.unwrap().unwrap();
+    let claimed = direct.queue().get(job_id).await.unwrap().unwrap();
     assert!(claimed.lease_expires_at().is_some(), "{claimed:?}");
     let other = shop.work(&direct);
-    until_done(&direct, ticket).await;
+    until_done(&direct, job_id).await;
     other.stop().await;
     let before = proxy.requests_with("lock:order:7");
     proxy.thaw();

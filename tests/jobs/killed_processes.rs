@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{JobOutcome, Ticket};
+use lock_runtime::jobs::{JobId, JobOutcome};
 use lock_tests::common::runtime;
 use lock_tests::{Backend, Proxy, TIMEOUT, eventually, eventually_blocking, on_each_server};
 
@@ -16,12 +16,12 @@ use crate::support::{BELOW_POLL_INTERVAL, ms};
 const CONCURRENT_RUNS: usize = 6;
 
 /// Waits for the outcome of a job, with a new manager.
-fn until_ended(servers: &Servers, namespace: &str, ticket: Ticket) -> JobOutcome {
+fn until_ended(servers: &Servers, namespace: &str, job_id: JobId) -> JobOutcome {
     runtime().block_on(async {
         let builder = LockManager::builder().url(servers.url()).namespace(namespace);
         let locks = builder.connect().await.unwrap();
         let queue = locks.queue();
-        let end = tokio::time::timeout(TIMEOUT, queue.wait(ticket)).await;
+        let end = tokio::time::timeout(TIMEOUT, queue.wait(job_id)).await;
         end.unwrap_or_else(|_| panic!("{namespace}: the job does not end"))
             .unwrap()
     })
@@ -60,9 +60,9 @@ fn worker_killed_at_any_request_loses_no_job(backend: Backend) {
     // First count the requests of a run without a kill.
     let requests = {
         let (namespace, proxy) = ("calm:", servers.proxy());
-        let ticket = servers.enqueue_in_child(namespace, 1, &["job"])[0];
+        let job_id = servers.enqueue_in_child(namespace, 1, &["job"])[0];
         let worker = Child::work(&proxy.url(), &servers, namespace);
-        assert_eq!(until_ended(&servers, namespace, ticket), JobOutcome::Done);
+        assert_eq!(until_ended(&servers, namespace, job_id), JobOutcome::Done);
         assert_eq!(servers.record(namespace), ["begins job", "ends job"]);
         worker.finish();
         proxy.requests_with(namespace)
@@ -70,7 +70,7 @@ fn worker_killed_at_any_request_loses_no_job(backend: Backend) {
     assert!((3..40).contains(&requests), "{requests} requests for one job");
     in_parallel(&kill_points(requests), |moment| {
         let namespace = format!("killed-{}-{}:", moment.0, moment.1);
-        let ticket = servers.enqueue_in_child(&namespace, 1, &["job"])[0];
+        let job_id = servers.enqueue_in_child(&namespace, 1, &["job"])[0];
         let proxy = servers.proxy();
         freeze_at(&proxy, &namespace, *moment);
         let mut victim = Child::work(&proxy.url(), &servers, &namespace);
@@ -80,7 +80,7 @@ fn worker_killed_at_any_request_loses_no_job(backend: Backend) {
         victim.kill();
         let survivor = Child::work(&servers.url(), &servers, &namespace);
         assert_eq!(
-            until_ended(&servers, &namespace, ticket),
+            until_ended(&servers, &namespace, job_id),
             JobOutcome::Done,
             "{namespace}"
         );
@@ -133,19 +133,19 @@ fn caller_killed_at_any_request_enqueues_at_most_once(backend: Backend) {
 }
 
 /// Starts a worker behind a proxy, and returns once its job is blocked inside the body.
-fn worker_in_body(servers: &Servers, namespace: &str) -> (Ticket, Proxy, Child) {
-    let ticket = servers.enqueue_in_child(namespace, 1, &["job"])[0];
+fn worker_in_body(servers: &Servers, namespace: &str) -> (JobId, Proxy, Child) {
+    let job_id = servers.enqueue_in_child(namespace, 1, &["job"])[0];
     let proxy = servers.proxy();
     let mut victim = Child::work_gated(&proxy.url(), servers, namespace);
     assert_eq!(victim.line(), "begins job");
-    (ticket, proxy, victim)
+    (job_id, proxy, victim)
 }
 
 /// Waits until the lease of a running job has been renewed several times.
-async fn until_lease_is_renewed(servers: &Servers, namespace: &str, ticket: Ticket) {
+async fn until_lease_is_renewed(servers: &Servers, namespace: &str, job_id: JobId) {
     let builder = LockManager::builder().url(servers.url()).namespace(namespace);
     let queue = builder.connect().await.unwrap().queue();
-    let expiry = async || queue.get(ticket).await.unwrap().unwrap().lease_expires_at().unwrap();
+    let expiry = async || queue.get(job_id).await.unwrap().unwrap().lease_expires_at().unwrap();
     let later = expiry().await + ms(1_500);
     eventually("the job lease is renewed", TIMEOUT, async || expiry().await > later).await;
 }
@@ -154,14 +154,14 @@ async fn until_lease_is_renewed(servers: &Servers, namespace: &str, ticket: Tick
 #[test]
 fn job_runs_again_after_worker_is_killed_in_body(backend: Backend) {
     let servers = Servers::start(backend);
-    let (ticket, _proxy, mut victim) = worker_in_body(&servers, "body:");
+    let (job_id, _proxy, mut victim) = worker_in_body(&servers, "body:");
     let survivor = Child::work(&servers.url(), &servers, "body:");
     // No other worker runs the job while the first one renews its lease.
-    runtime().block_on(until_lease_is_renewed(&servers, "body:", ticket));
+    runtime().block_on(until_lease_is_renewed(&servers, "body:", job_id));
     assert_eq!(servers.record("body:"), ["begins job"]);
     victim.kill();
     let killed = Instant::now();
-    assert_eq!(until_ended(&servers, "body:", ticket), JobOutcome::Done);
+    assert_eq!(until_ended(&servers, "body:", job_id), JobOutcome::Done);
     assert!(killed.elapsed() < BELOW_POLL_INTERVAL, "it took {:?}", killed.elapsed());
     assert_eq!(servers.record("body:"), ["begins job", "begins job", "ends job"]);
     survivor.finish();
@@ -171,13 +171,13 @@ fn job_runs_again_after_worker_is_killed_in_body(backend: Backend) {
 #[test]
 fn job_runs_again_if_worker_is_killed_before_acknowledgement(backend: Backend) {
     let servers = Servers::start(backend);
-    let (ticket, proxy, mut victim) = worker_in_body(&servers, "after:");
+    let (job_id, proxy, mut victim) = worker_in_body(&servers, "after:");
     proxy.freeze();
     victim.open_gate();
     assert_eq!(victim.line(), "ends job");
     victim.kill();
     let survivor = Child::work(&servers.url(), &servers, "after:");
-    assert_eq!(until_ended(&servers, "after:", ticket), JobOutcome::Done);
+    assert_eq!(until_ended(&servers, "after:", job_id), JobOutcome::Done);
     assert_eq!(
         servers.record("after:"),
         ["begins job", "ends job", "begins job", "ends job"]
@@ -189,9 +189,9 @@ fn job_runs_again_if_worker_is_killed_before_acknowledgement(backend: Backend) {
 #[test]
 fn job_runs_once_if_worker_is_killed_after_acknowledgement(backend: Backend) {
     let servers = Servers::start(backend);
-    let (ticket, _proxy, mut victim) = worker_in_body(&servers, "acknowledged:");
+    let (job_id, _proxy, mut victim) = worker_in_body(&servers, "acknowledged:");
     victim.open_gate();
-    assert_eq!(until_ended(&servers, "acknowledged:", ticket), JobOutcome::Done);
+    assert_eq!(until_ended(&servers, "acknowledged:", job_id), JobOutcome::Done);
     victim.kill();
     let survivor = Child::work(&servers.url(), &servers, "acknowledged:");
     let next = servers.enqueue_in_child("acknowledged:", 1, &["next"])[0];
@@ -208,7 +208,7 @@ fn job_runs_once_if_worker_is_killed_after_acknowledgement(backend: Backend) {
 fn jobs_keep_order_when_workers_are_killed(backend: Backend) {
     const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
     let servers = Servers::start(backend);
-    let tickets = servers.enqueue_in_child("order:", 1, &NAMES);
+    let job_ids = servers.enqueue_in_child("order:", 1, &NAMES);
     for round in 0..4 {
         let mut victim = Child::work_gated(&servers.url(), &servers, "order:");
         for _ in 0..=round % 2 {
@@ -221,7 +221,7 @@ fn jobs_keep_order_when_workers_are_killed(backend: Backend) {
     }
     let survivor = Child::work(&servers.url(), &servers, "order:");
     assert_eq!(
-        until_ended(&servers, "order:", *tickets.last().unwrap()),
+        until_ended(&servers, "order:", *job_ids.last().unwrap()),
         JobOutcome::Done
     );
     survivor.finish();
@@ -241,9 +241,9 @@ fn jobs_keep_order_when_workers_are_killed(backend: Backend) {
 #[test]
 fn two_workers_rerun_each_job_of_killed_worker_once(backend: Backend) {
     let servers = Servers::start(backend);
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for order in 1..=6 {
-        tickets.extend(servers.enqueue_in_child("three:", order, &[&format!("job {order}")]));
+        job_ids.extend(servers.enqueue_in_child("three:", order, &[&format!("job {order}")]));
     }
     let mut victim = Child::work_gated(&servers.url(), &servers, "three:");
     for _ in 1..=6 {
@@ -251,8 +251,8 @@ fn two_workers_rerun_each_job_of_killed_worker_once(backend: Backend) {
     }
     let survivors = [(); 2].map(|()| Child::work(&servers.url(), &servers, "three:"));
     victim.kill();
-    for ticket in tickets {
-        assert_eq!(until_ended(&servers, "three:", ticket), JobOutcome::Done);
+    for job_id in job_ids {
+        assert_eq!(until_ended(&servers, "three:", job_id), JobOutcome::Done);
     }
     for order in 1..=6 {
         assert_eq!(servers.times_recorded("three:", &format!("begins job {order}")), 2);

@@ -6,7 +6,7 @@ use lock_tests::{Fixture, RedlockGroup, each_backend};
 
 use crate::functions::{Unserializable, ship, ship_traced, ship_unserializable, ship_weight};
 use crate::payload::PAYLOADS;
-use crate::support::{Action, Shop, ShopError, counts, fail, hold, key, ticket_of, until_dead, until_done};
+use crate::support::{Action, Shop, ShopError, counts, fail, hold, id_of, key, until_dead, until_done};
 
 /// Extracts the `LockError` from the result of an annotated function.
 fn lock_error(result: Result<Outcome<u64>, ShopError>) -> LockError {
@@ -46,7 +46,7 @@ async fn oversized_job_is_rejected_with_limit_and_setting() {
         assert_uncategorized(&error);
         assert_eq!(counts(&locks).await, [0; 4]);
         assert_eq!(shop.started(), [""; 0]);
-        ticket_of(ship_named(&shop, 7, 1_500).await);
+        id_of(ship_named(&shop, 7, 1_500).await);
     })
     .await;
 }
@@ -111,8 +111,8 @@ async fn dead_letters_do_not_count_toward_max_jobs() {
         let shop = Shop::new(&locks);
         let worker = shop.work(&locks);
         for name in ["one", "two", "three"] {
-            let ticket = shop.enqueue_free(7, name, fail()).await;
-            until_dead(&locks, ticket).await;
+            let job_id = shop.enqueue_free(7, name, fail()).await;
+            until_dead(&locks, job_id).await;
         }
         let _held = hold(fixture.another_manager(), 7).await;
         shop.enqueue(7, "four", Action::Succeed).await;
@@ -168,7 +168,7 @@ async fn nan_and_infinity_arguments_round_trip() {
         let (shop, guard) = (Shop::new(fixture.manager()), hold(fixture.another_manager(), 7).await);
         let mut last = None;
         for weight in [1.5, f64::NAN, f64::INFINITY] {
-            last = ship_weight(&shop, 7, weight).await.unwrap().ticket();
+            last = ship_weight(&shop, 7, weight).await.unwrap().id();
         }
         guard.release().await.unwrap();
         let worker = shop.work(fixture.manager());

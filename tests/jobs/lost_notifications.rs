@@ -82,7 +82,7 @@ async fn job_gets_its_turn_on_key_that_is_always_busy(backend: Backend) {
     let (shop, queue) = (Shop::new(setup.healthy.manager()), setup.deaf.queue());
     let job = async {
         setup.until_held(&key, 1).await;
-        let ticket = setup
+        let job_id = setup
             .healthy
             .manager()
             .queue()
@@ -90,7 +90,7 @@ async fn job_gets_its_turn_on_key_that_is_always_busy(backend: Backend) {
             .await;
         let _worker = shop.work(&setup.deaf);
         assert_eq!(
-            within(LIMIT, "the job", queue.wait(ticket.unwrap())).await.unwrap(),
+            within(LIMIT, "the job", queue.wait(job_id.unwrap())).await.unwrap(),
             JobOutcome::Done
         );
     };

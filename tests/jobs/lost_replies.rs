@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{Cancellation, JobOutcome, JobState, Ticket};
+use lock_runtime::jobs::{Cancellation, JobId, JobOutcome, JobState};
 use lock_tests::{Backend, Proxy, Server, Stopwatch, TIMEOUT, eventually, on_each_server, spawn};
 
 use crate::functions::{ship_many_attempts, ship_short_delay};
 use crate::support::{
-    Action, Shop, UNAVAILABLE_WITHIN, WorkerTask, assert_exclusive, assert_unavailable, counts, fail, hold, ms,
-    ticket_of, unknown_ticket, until_dead, until_ended, waiting,
+    Action, Shop, UNAVAILABLE_WITHIN, WorkerTask, assert_exclusive, assert_unavailable, counts, fail, hold, id_of, ms,
+    unknown_id, until_dead, until_ended, waiting,
 };
 
 /// How many lost replies are tested at the same time.
@@ -40,7 +40,7 @@ impl Clients {
     /// Loads the scripts of all admin operations. Otherwise the lost reply could be a `NOSCRIPT`
     /// error, for a request that had no effect.
     async fn warm_up(&self) {
-        let (queue, unknown) = (self.direct.queue(), unknown_ticket());
+        let (queue, unknown) = (self.direct.queue(), unknown_id());
         assert!(queue.get(unknown).await.unwrap().is_none());
         assert_eq!(queue.cancel(unknown).await.unwrap(), Cancellation::NotFound);
         assert!(!queue.retry(unknown).await.unwrap());
@@ -69,12 +69,12 @@ async fn run_job(server: &dyn Server, number: usize, action: Action, succeeds: b
         started.elapsed() <= UNAVAILABLE_WITHIN,
         "{namespace}: the enqueue was slow"
     );
-    let ticket = ticket_of(outcome.map_err(|error| format!("{namespace}: {error}")));
+    let job_id = id_of(outcome.map_err(|error| format!("{namespace}: {error}")));
     assert_eq!(waiting(&clients.direct).await, 1, "{namespace}");
     // The job lease outlasts this test, so the worker cannot rely on its expiry to recover.
     let worker = shop.work(&clients.proxied);
     guard.release().await.unwrap();
-    let end = until_ended(&clients.direct, ticket).await;
+    let end = until_ended(&clients.direct, job_id).await;
     if succeeds {
         assert_eq!(end, JobOutcome::Done, "{namespace}");
     } else {
@@ -125,31 +125,31 @@ async fn stopping_worker_returns_job_despite_lost_reply(backend: Backend) {
     let server = backend.start();
     let clients = Clients::to(&*server, "back:").await;
     let shop = Shop::new(&clients.proxied);
-    let ticket = shop.enqueue_free(7, "job", Action::HangOnce).await;
+    let job_id = shop.enqueue_free(7, "job", Action::HangOnce).await;
     let worker = WorkerTask::start(shop.worker(&clients.proxied).grace(ms(10)));
     shop.until_running(1).await;
     clients.proxy.lose_reply_to(backend.job_requests());
     worker.stop().await;
     clients.proxy.assert_lost_replies(1).await;
     let worker = shop.work(&clients.direct);
-    assert_eq!(until_ended(&clients.direct, ticket).await, JobOutcome::Done);
+    assert_eq!(until_ended(&clients.direct, job_id).await, JobOutcome::Done);
     worker.stop().await;
 }
 
 /// Creates three dead letters, and a shop that uses the proxied manager.
-async fn with_dead_letters(server: &dyn Server) -> (Clients, Shop, Vec<Ticket>) {
+async fn with_dead_letters(server: &dyn Server) -> (Clients, Shop, Vec<JobId>) {
     let clients = Clients::to(server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
     let worker = shop.work(&clients.direct);
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for order in 0..3 {
-        let ticket = shop.enqueue_free(order, "bad", fail()).await;
-        until_dead(&clients.direct, ticket).await;
-        tickets.push(ticket);
+        let job_id = shop.enqueue_free(order, "bad", fail()).await;
+        until_dead(&clients.direct, job_id).await;
+        job_ids.push(job_id);
     }
     worker.stop().await;
     clients.warm_up().await;
-    (clients, shop, tickets)
+    (clients, shop, job_ids)
 }
 
 #[on_each_server]
@@ -159,10 +159,10 @@ async fn cancel_reports_success_despite_lost_reply(backend: Backend) {
     let clients = Clients::to(&*server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
     let _held = hold(&clients.direct, 7).await;
-    let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+    let job_id = shop.enqueue(7, "job", Action::Succeed).await;
     clients.warm_up().await;
     clients.proxy.lose_reply_to(backend.job_requests());
-    let cancelled = clients.proxied.queue().cancel(ticket).await.unwrap();
+    let cancelled = clients.proxied.queue().cancel(job_id).await.unwrap();
     assert_eq!(cancelled, Cancellation::Cancelled);
     clients.proxy.assert_lost_replies(1).await;
     assert_eq!(counts(&clients.direct).await, [0; 4]);
@@ -172,14 +172,14 @@ async fn cancel_reports_success_despite_lost_reply(backend: Backend) {
 #[tokio::test]
 async fn retry_reports_success_despite_lost_reply(backend: Backend) {
     let server = backend.start();
-    let (clients, shop, tickets) = with_dead_letters(&*server).await;
+    let (clients, shop, job_ids) = with_dead_letters(&*server).await;
     clients.proxy.lose_reply_to(backend.job_requests());
-    let sent = clients.proxied.queue().retry(tickets[0]).await;
+    let sent = clients.proxied.queue().retry(job_ids[0]).await;
     clients.proxy.assert_lost_replies(1).await;
     assert!(sent.unwrap(), "`retry` requeued the job, but returned false");
     assert_eq!(counts(&clients.direct).await[3], 2);
     let worker = shop.work(&clients.direct);
-    until_dead(&clients.direct, tickets[0]).await;
+    until_dead(&clients.direct, job_ids[0]).await;
     shop.until_started(4).await;
     worker.stop().await;
     assert_eq!(shop.started().len(), 4);
@@ -189,13 +189,13 @@ async fn retry_reports_success_despite_lost_reply(backend: Backend) {
 #[tokio::test]
 async fn resent_retry_does_not_requeue_job_that_died_again(backend: Backend) {
     let server = backend.start();
-    let (clients, shop, tickets) = with_dead_letters(&*server).await;
+    let (clients, shop, job_ids) = with_dead_letters(&*server).await;
     let worker = shop.work(&clients.direct);
     clients.proxy.lose_reply_to(backend.job_requests());
     // The resent request must arrive only after the job has died again.
     clients.proxy.refuse(true);
-    let (queue, ticket) = (clients.proxied.queue(), tickets[0]);
-    let sending = spawn(async move { queue.retry(ticket).await });
+    let (queue, job_id) = (clients.proxied.queue(), job_ids[0]);
+    let sending = spawn(async move { queue.retry(job_id).await });
     let again = async || shop.started().len() == 4 && counts(&clients.direct).await == [0, 0, 0, 3];
     eventually("the job has run and died again", TIMEOUT, again).await;
     clients.proxy.refuse(false);
@@ -235,16 +235,16 @@ async fn retry_all_and_purge_complete_despite_lost_reply(backend: Backend) {
 #[tokio::test]
 async fn read_operations_succeed_despite_lost_reply(backend: Backend) {
     let server = backend.start();
-    let (clients, _, tickets) = with_dead_letters(&*server).await;
+    let (clients, _, job_ids) = with_dead_letters(&*server).await;
     let queue = clients.proxied.queue();
     clients.proxy.lose_reply_to("lock:");
     assert_eq!(queue.counts().await.unwrap().dead, 3);
     clients.proxy.lose_reply_to("lock:");
     assert_eq!(queue.list(JobState::Dead, 0, 10).await.unwrap().len(), 3);
     clients.proxy.lose_reply_to("lock:");
-    assert!(queue.get(tickets[0]).await.unwrap().is_some());
+    assert!(queue.get(job_ids[0]).await.unwrap().is_some());
     clients.proxy.lose_reply_to("lock:");
-    assert!(matches!(queue.wait(tickets[0]).await.unwrap(), JobOutcome::Dead { .. }));
+    assert!(matches!(queue.wait(job_ids[0]).await.unwrap(), JobOutcome::Dead { .. }));
     clients.proxy.assert_lost_replies(4).await;
 }
 
@@ -271,7 +271,7 @@ async fn job_is_settled_after_disconnect_and_runs_once(backend: Backend) {
     let server = backend.start();
     let clients = Clients::to(&*server, "lock:").await;
     let shop = Shop::new(&clients.proxied);
-    let ticket = shop.enqueue_free(7, "job", Action::Gate).await;
+    let job_id = shop.enqueue_free(7, "job", Action::Gate).await;
     let worker = shop.work(&clients.proxied);
     shop.until_running(1).await;
     clients.proxy.refuse(true);
@@ -285,7 +285,7 @@ async fn job_is_settled_after_disconnect_and_runs_once(backend: Backend) {
     .await;
     assert_eq!(counts(&clients.direct).await, [0, 0, 1, 0]);
     clients.proxy.refuse(false);
-    assert_eq!(until_ended(&clients.direct, ticket).await, JobOutcome::Done);
+    assert_eq!(until_ended(&clients.direct, job_id).await, JobOutcome::Done);
     assert_eq!(shop.runs("job"), 1);
     worker.stop().await;
 }

@@ -168,11 +168,11 @@ async fn arc_of_trait_object_serves_as_state() {
     }
     let locks = LockManager::in_memory();
     let mailing: Arc<dyn ports::Mailing> = Orders::new(&locks);
-    let ticket = locks.queue().enqueue(thank(&*mailing)).await.unwrap();
+    let job_id = locks.queue().enqueue(thank(&*mailing)).await.unwrap();
     locks
         .worker()
         .state(mailing)
-        .run_until(until_done(&locks, ticket))
+        .run_until(until_done(&locks, job_id))
         .await
         .unwrap();
 }
@@ -189,8 +189,8 @@ async fn job_calls_locked_function_with_manager_of_worker_unless_there_is_defaul
     }
     let (locks, default) = (LockManager::in_memory(), LockManager::in_memory());
     let run = async || {
-        let ticket = locks.queue().enqueue(pack()).await.unwrap();
-        locks.worker().run_until(until_done(&locks, ticket)).await.unwrap();
+        let job_id = locks.queue().enqueue(pack()).await.unwrap();
+        locks.worker().run_until(until_done(&locks, job_id)).await.unwrap();
     };
     run().await;
     assert!(locks.inspect("stock").await.unwrap().is_some());
@@ -211,8 +211,8 @@ async fn blocking_closure_of_job_has_manager_of_worker() {
         Ok(())
     }
     let locks = LockManager::in_memory();
-    let ticket = locks.queue().enqueue(render()).await.unwrap();
-    locks.worker().run_until(until_done(&locks, ticket)).await.unwrap();
+    let job_id = locks.queue().enqueue(render()).await.unwrap();
+    locks.worker().run_until(until_done(&locks, job_id)).await.unwrap();
 }
 
 #[tokio::test]

@@ -48,11 +48,11 @@ async fn function_with_both_locks_waits_for_replicas_that_have_only_one(backend:
         let held = other.lock(&key).acquire().await.unwrap();
         assert!(cancel(&servers, id).await.unwrap_err().is_conflict());
         let queue = servers.old.queue();
-        let ticket = queue.enqueue(ship(&servers, id)).await.unwrap();
+        let job_id = queue.enqueue(ship(&servers, id)).await.unwrap();
         until_waited_for(other, &key).await;
         held.release().await.unwrap();
         assert_eq!(
-            within(TIMEOUT, "the job", queue.wait(ticket)).await.unwrap(),
+            within(TIMEOUT, "the job", queue.wait(job_id)).await.unwrap(),
             JobOutcome::Done
         );
     }
@@ -99,11 +99,11 @@ async fn function_with_old_and_new_key_needs_both_and_runs_if_they_are_equal(bac
     for (name, key) in [("Bob", "user:Bob"), ("Di", "user:di"), ("ed", "user:ed")] {
         let held = other.lock(key).acquire().await.unwrap();
         assert!(rename(&locks, name).await.unwrap_err().is_conflict());
-        let ticket = queue.enqueue(greet(&locks, name)).await.unwrap();
+        let job_id = queue.enqueue(greet(&locks, name)).await.unwrap();
         until_waited_for(&other, key).await;
         held.release().await.unwrap();
         assert_eq!(
-            within(TIMEOUT, "the job", queue.wait(ticket)).await.unwrap(),
+            within(TIMEOUT, "the job", queue.wait(job_id)).await.unwrap(),
             JobOutcome::Done
         );
     }

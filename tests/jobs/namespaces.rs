@@ -12,18 +12,18 @@ async fn namespaces_share_neither_jobs_nor_locks() {
         let theirs = fixture.builder().namespace("theirs:").connect().await.unwrap();
         let (our_shop, their_shop) = (Shop::new(&ours), Shop::new(&theirs));
         let their_worker = their_shop.work(&theirs);
-        let our_ticket = our_shop.enqueue_free(7, "ours", Action::Succeed).await;
-        // Once this later job is done, `their_worker` would also have run `our_ticket` if it could.
-        let their_ticket = their_shop.enqueue_free(7, "theirs", Action::Succeed).await;
-        until_done(&theirs, their_ticket).await;
+        let our_id = our_shop.enqueue_free(7, "ours", Action::Succeed).await;
+        // Once this later job is done, `their_worker` would also have run `our_id` if it could.
+        let their_id = their_shop.enqueue_free(7, "theirs", Action::Succeed).await;
+        until_done(&theirs, their_id).await;
         assert_eq!((our_shop.runs("ours"), their_shop.runs("ours")), (0, 0));
         assert_eq!(counts(&theirs).await, [0; 4]);
-        assert_eq!(theirs.queue().get(our_ticket).await.unwrap(), None);
+        assert_eq!(theirs.queue().get(our_id).await.unwrap(), None);
         let [due, retrying, running, dead] = counts(&ours).await;
         assert_eq!((due + retrying, running, dead), (1, 0, 0));
         let _their_lock = hold(&theirs, 7).await;
         let our_worker = our_shop.work(&ours);
-        until_done(&ours, our_ticket).await;
+        until_done(&ours, our_id).await;
         assert_eq!((our_shop.runs("ours"), their_shop.started().len()), (1, 1));
         our_worker.stop().await;
         their_worker.stop().await;

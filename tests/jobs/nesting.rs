@@ -22,16 +22,16 @@ async fn limited(#[state] shop: &Shop, id: u64) -> Result<Outcome<u64>, ShopErro
 async fn semaphore_below_queue_limits_jobs() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let mut tickets = Vec::new();
+        let mut job_ids = Vec::new();
         for id in 0..6 {
-            tickets.push(locks.queue().enqueue(limited(&shop, id)).await.unwrap());
+            job_ids.push(locks.queue().enqueue(limited(&shop, id)).await.unwrap());
         }
         let _worker = shop.work(locks);
         shop.until_running(2).await;
         lock_tests::until_waited_for(locks, "courier").await;
         shop.open_gate(6);
-        for ticket in tickets {
-            until_done(locks, ticket).await;
+        for job_id in job_ids {
+            until_done(locks, job_id).await;
         }
         assert_eq!(shop.max_running(), 2);
     })
@@ -88,15 +88,15 @@ async fn lower_wait_is_running_and_ends_with_its_worker() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let other = fixture.another_manager();
         let (order, _courier) = (hold_key(other, "order:7").await, hold_key(other, "courier").await);
-        let ticket = locks.queue().enqueue(limited(&shop, 7)).await.unwrap();
+        let job_id = locks.queue().enqueue(limited(&shop, 7)).await.unwrap();
         let worker = WorkerTask::start(shop.worker(locks).grace(ms(600_000)));
         lock_tests::until_waited_for(other, "order:7").await;
         drop(order);
         lock_tests::until_waited_for(other, "courier").await;
-        assert_eq!(get_job(locks, ticket).await.state(), JobState::Running);
+        assert_eq!(get_job(locks, job_id).await.state(), JobState::Running);
 
         promptly("the worker stops", worker.stop()).await;
-        let job = get_job(locks, ticket).await;
+        let job = get_job(locks, job_id).await;
         assert_eq!(
             (job.state(), job.attempts_made(), job.last_error()),
             (JobState::Due, 0, None)
@@ -112,7 +112,7 @@ async fn death_of_worker_during_lower_wait_uses_no_attempt(backend: Backend) {
     let server = backend.start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let _courier = hold_key(&locks, "courier").await;
-    let ticket = locks.queue().enqueue(limited(&Shop::new(&locks), 7)).await.unwrap();
+    let job_id = locks.queue().enqueue(limited(&Shop::new(&locks), 7)).await.unwrap();
     let mut frozen = Vec::new();
     // Two deaths are free for every job, and the fourth worker finds the third one.
     for _ in 0..4 {
@@ -127,7 +127,7 @@ async fn death_of_worker_during_lower_wait_uses_no_attempt(backend: Backend) {
         worker.abort().await;
         frozen.push(proxy);
     }
-    assert_eq!(get_job(&locks, ticket).await.attempts_made(), 0);
+    assert_eq!(get_job(&locks, job_id).await.attempts_made(), 0);
 }
 
 #[on_each_server]
@@ -204,9 +204,9 @@ async fn loses_lower_lock(#[state] shop: &Shop, #[state] lower: &LockManager) ->
 async fn loss_of_lower_lease_is_retried_despite_retry_if() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
-    let ticket = locks.queue().enqueue(loses_lower_lock(&shop, &locks)).await.unwrap();
+    let job_id = locks.queue().enqueue(loses_lower_lock(&shop, &locks)).await.unwrap();
     let _worker = WorkerTask::start(shop.worker(&locks).state(locks.clone()));
-    assert_eq!(until_dead(&locks, ticket).await.attempts_made(), 2);
+    assert_eq!(until_dead(&locks, job_id).await.attempts_made(), 2);
 }
 
 #[tokio::test]
@@ -216,13 +216,13 @@ async fn outage_of_lower_lock_uses_no_attempt() {
         LockManager::builder().url("redis://127.0.0.1:1"),
     );
     let (shop, down) = (Shop::new(&locks), down.outage_timeout(ms(100)).connect_lazy().unwrap());
-    let ticket = locks.queue().enqueue(loses_lower_lock(&shop, &down)).await.unwrap();
+    let job_id = locks.queue().enqueue(loses_lower_lock(&shop, &down)).await.unwrap();
     let _worker = WorkerTask::start(shop.worker(&locks).state(down));
     eventually("the job is postponed", TIMEOUT, async || {
-        get_job(&locks, ticket).await.last_error().is_some()
+        get_job(&locks, job_id).await.last_error().is_some()
     })
     .await;
-    assert_eq!(get_job(&locks, ticket).await.attempts_made(), 0);
+    assert_eq!(get_job(&locks, job_id).await.attempts_made(), 0);
 }
 
 #[tokio::test]

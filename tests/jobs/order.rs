@@ -4,7 +4,7 @@ use lock_tests::{Fixture, each_backend};
 
 use crate::functions::{ship, ship_by_default, ship_short_delay, ship_with_receipt};
 use crate::support::{
-    Action, Shop, WorkerTask, assert_exclusive, counts, fail, hold, ticket_of, until_dead, until_done, until_postponed,
+    Action, Shop, WorkerTask, assert_exclusive, counts, fail, hold, id_of, until_dead, until_done, until_postponed,
 };
 
 #[tokio::test]
@@ -12,7 +12,7 @@ async fn postponed_job_keeps_its_place() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
-        let first = ticket_of(ship_short_delay(&shop, 7, "first".into(), Action::Succeed).await);
+        let first = id_of(ship_short_delay(&shop, 7, "first".into(), Action::Succeed).await);
         let second = shop.enqueue(7, "second", Action::Succeed).await;
         let worker = shop.work(locks);
         until_postponed(locks, first).await;
@@ -33,12 +33,12 @@ async fn each_key_keeps_order_with_several_callers_and_workers() {
         for order in 0..KEYS {
             guards.push(hold(fixture.another_manager(), order).await);
         }
-        let mut tickets = Vec::new();
+        let mut job_ids = Vec::new();
         for number in 0..10 {
             let caller = shop.with_manager([locks, fixture.another_manager()][number % 2]);
             for order in 0..KEYS {
                 let name = format!("{order}: {number}");
-                tickets.push(caller.enqueue(order, &name, Action::Sleep { ms: 1 }).await);
+                job_ids.push(caller.enqueue(order, &name, Action::Sleep { ms: 1 }).await);
             }
         }
         let one = shop.work(locks);
@@ -46,8 +46,8 @@ async fn each_key_keeps_order_with_several_callers_and_workers() {
         for guard in guards {
             guard.release().await.unwrap();
         }
-        for ticket in tickets {
-            until_done(locks, ticket).await;
+        for job_id in job_ids {
+            until_done(locks, job_id).await;
         }
         for order in 0..KEYS {
             let prefix = format!("{order}: ");
@@ -78,7 +78,7 @@ async fn blocked_job_does_not_delay_jobs_for_other_keys() {
         until_done(locks, other).await;
         assert_eq!(shop.finished(), ["free"]);
         guard.release().await.unwrap();
-        until_done(locks, first.ticket().unwrap()).await;
+        until_done(locks, first.id().unwrap()).await;
         worker.stop().await;
     })
     .await;
@@ -92,10 +92,10 @@ async fn direct_call_queues_behind_unfinished_jobs_but_not_dead_letters() {
         shop.enqueue(1, "new", Action::Succeed).await;
         let failing = shop.enqueue(1, "failing", Action::Fail("no".to_owned())).await;
         let direct = async |order| ship(&shop, order, "direct".to_owned(), Action::Succeed).await;
-        assert!(direct(2).await.unwrap().ticket().is_none());
+        assert!(direct(2).await.unwrap().id().is_none());
         let worker = shop.work(fixture.another_manager());
         until_dead(locks, failing).await;
-        assert!(direct(1).await.unwrap().ticket().is_none());
+        assert!(direct(1).await.unwrap().id().is_none());
         assert_eq!(shop.started(), ["direct", "old", "new", "failing", "direct"]);
         worker.stop().await;
     })

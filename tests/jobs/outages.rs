@@ -52,7 +52,7 @@ async fn enqueue_is_unavailable_without_access_to_queue_keys() {
 async fn running_job_is_renewed_and_settled_while_out_of_memory() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
-    let ticket = shop.enqueue_retrying(7, "slow", Action::Gate).await;
+    let job_id = shop.enqueue_retrying(7, "slow", Action::Gate).await;
     // The job ttl is long enough to tolerate a one-second stall of the test machine.
     let lease = ms(1_500);
     let one = WorkerTask::start(shop.worker(fixture.manager()).job_ttl(lease));
@@ -60,7 +60,7 @@ async fn running_job_is_renewed_and_settled_while_out_of_memory() {
     exhaust_memory(server);
     let two = WorkerTask::start(shop.worker(fixture.another_manager()).job_ttl(lease));
     let claimed = async || {
-        let job = fixture.manager().queue().get(ticket).await.unwrap().unwrap();
+        let job = fixture.manager().queue().get(job_id).await.unwrap().unwrap();
         assert_eq!((job.worker(), job.attempts_made()), (Some("one"), 0));
         job.lease_expires_at().unwrap()
     };
@@ -68,7 +68,7 @@ async fn running_job_is_renewed_and_settled_while_out_of_memory() {
     let end = claimed().await + 2 * lease;
     eventually("the job lease is renewed", TIMEOUT, async || claimed().await > end).await;
     shop.open_gate(1);
-    until_done(fixture.manager(), ticket).await;
+    until_done(fixture.manager(), job_id).await;
     assert_eq!(shop.runs("slow"), 1);
     restore_memory(server);
     one.stop().await;
@@ -81,7 +81,7 @@ async fn demoted_server_is_unavailable_until_promoted_again(backend: Backend) {
     let server = backend.start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
-    let ticket = shop.enqueue_retrying(7, "job", Action::Succeed).await;
+    let job_id = shop.enqueue_retrying(7, "job", Action::Succeed).await;
     server.set_read_only(true);
     let worker = shop.work(&locks);
     assert_unavailable(&shop, 9).await;
@@ -89,10 +89,10 @@ async fn demoted_server_is_unavailable_until_promoted_again(backend: Backend) {
     server.set_read_only(false);
     let queue = locks.queue();
     eventually("the job has run", TIMEOUT, async || {
-        queue.get(ticket).await.is_ok_and(|job| job.is_none())
+        queue.get(job_id).await.is_ok_and(|job| job.is_none())
     })
     .await;
-    until_done(&locks, ticket).await;
+    until_done(&locks, job_id).await;
     worker.stop().await;
 }
 
@@ -104,7 +104,7 @@ async fn worker_stops_in_time_while_server_hangs(backend: Backend) {
     let shop = Shop::new(fixture.manager());
     let worker = shop.worker(fixture.manager()).grace(ms(500));
     let worker = WorkerTask::start(worker);
-    let ticket = shop.enqueue_retrying(7, "job", Action::Gate).await;
+    let job_id = shop.enqueue_retrying(7, "job", Action::Gate).await;
     shop.until_running(1).await;
     server.pause();
     shop.open_gate(1);
@@ -115,7 +115,7 @@ async fn worker_stops_in_time_while_server_hangs(backend: Backend) {
     // The acknowledgement may never arrive, so the job may still be on the server.
     let locks = fixture.another_manager();
     let queue = locks.queue();
-    eventually("the server replies", TIMEOUT, async || queue.get(ticket).await.is_ok()).await;
+    eventually("the server replies", TIMEOUT, async || queue.get(job_id).await.is_ok()).await;
     assert_eq!(shop.finished(), ["job"]);
 }
 
@@ -126,12 +126,12 @@ async fn server_pause_longer_than_leases_keeps_jobs_exclusive(backend: Backend) 
     let builder = || LockManager::builder().url(server.url());
     let (one, two) = (builder().connect().await.unwrap(), builder().connect().await.unwrap());
     let shop = Shop::new(&one);
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for order in 0..3 {
         let guard = hold_key(&one, &format!("brief:{order}")).await;
         for number in 0..3 {
             let call = ship_short_hold(&shop, order, format!("{order}: {number}"), Action::Sleep { ms: 100 });
-            tickets.push(call.await.unwrap().ticket().unwrap());
+            job_ids.push(call.await.unwrap().id().unwrap());
         }
         guard.release().await.unwrap();
     }
@@ -145,9 +145,9 @@ async fn server_pause_longer_than_leases_keeps_jobs_exclusive(backend: Backend) 
     tokio::time::sleep(ms(1_500)).await;
     server.resume();
     let queue = one.queue();
-    for ticket in tickets {
+    for job_id in job_ids {
         let ended = async || {
-            let end = queue.wait(ticket).await;
+            let end = queue.wait(job_id).await;
             matches!(end, Ok(JobOutcome::Done | JobOutcome::Dead { .. }))
         };
         eventually("the job has ended", TIMEOUT, ended).await;
@@ -230,7 +230,7 @@ async fn worker_started_during_outage_runs_jobs_afterwards(backend: Backend) {
     assert!(worker.is_running());
     server.restart();
     let other = LockManager::connect(&server.url()).await.unwrap();
-    let ticket = shop.with_manager(&other).enqueue_free(7, "job", Action::Succeed).await;
-    until_done(&other, ticket).await;
+    let job_id = shop.with_manager(&other).enqueue_free(7, "job", Action::Succeed).await;
+    until_done(&other, job_id).await;
     worker.stop().await;
 }

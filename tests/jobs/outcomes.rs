@@ -15,12 +15,12 @@ use crate::support::{
 async fn successful_job_is_done_and_removed() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "good", Action::Succeed).await;
+        let job_id = shop.enqueue_free(7, "good", Action::Succeed).await;
         let worker = shop.work(fixture.another_manager());
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_eq!(shop.runs("good"), 1);
         assert_eq!(counts(locks).await, [0; 4]);
-        assert_eq!(locks.queue().get(ticket).await.unwrap(), None);
+        assert_eq!(locks.queue().get(job_id).await.unwrap(), None);
         worker.stop().await;
     })
     .await;
@@ -30,14 +30,14 @@ async fn successful_job_is_done_and_removed() {
 async fn error_in_last_attempt_makes_dead_letter_with_message() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "bad", fail()).await;
+        let job_id = shop.enqueue_free(7, "bad", fail()).await;
         let worker = shop.work(locks);
-        let job = until_dead(locks, ticket).await;
+        let job = until_dead(locks, job_id).await;
         assert_eq!(job.state(), JobState::Dead);
         assert_eq!(job.cause(), Some(FailureReason::Failed));
         let error = job.last_error().unwrap();
         assert!(error.contains("the shop cannot: no stock"), "{error}");
-        let JobOutcome::Dead { cause, error, .. } = until_ended(locks, ticket).await else {
+        let JobOutcome::Dead { cause, error, .. } = until_ended(locks, job_id).await else {
             panic!("the job is not dead");
         };
         assert_eq!((cause, Some(error.as_str())), (FailureReason::Failed, job.last_error()));
@@ -61,11 +61,11 @@ async fn error_in_last_attempt_makes_dead_letter_with_message() {
 async fn panic_in_last_attempt_makes_dead_letter_and_worker_continues() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop
+        let job_id = shop
             .enqueue_free(7, "panics", Action::Panic("no sense in it".into()))
             .await;
         let worker = shop.work(locks);
-        let job = until_dead(locks, ticket).await;
+        let job = until_dead(locks, job_id).await;
         assert_eq!(job.cause(), Some(FailureReason::Panicked));
         let error = job.last_error().unwrap();
         assert!(error.contains("no sense in it"), "{error}");
@@ -85,8 +85,8 @@ async fn job_releases_lock_after_success_error_and_panic() {
         let worker = shop.work(fixture.another_manager());
         let actions = [Action::Succeed, fail(), Action::Panic("no sense".into())];
         for (order, action) in (0..).zip(actions) {
-            let ticket = shop.enqueue_free(order, "job", action).await;
-            until_ended(locks, ticket).await;
+            let job_id = shop.enqueue_free(order, "job", action).await;
+            until_ended(locks, job_id).await;
             // `hold` waits for less than the ttl, so it fails if the lock was leaked.
             hold(locks, order).await.release().await.unwrap();
         }
@@ -99,14 +99,14 @@ async fn job_releases_lock_after_success_error_and_panic() {
 async fn job_that_always_loses_lease_becomes_dead_letter() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = enqueue_with(
+        let job_id = enqueue_with(
             fixture.another_manager(),
             "brief:7",
             ship_short_hold(&shop, 7, "slow".into(), Action::Hang),
         )
         .await;
         let worker = shop.work(locks);
-        let job = until_dead(locks, ticket).await;
+        let job = until_dead(locks, job_id).await;
         assert_eq!(job.cause(), Some(FailureReason::Exhausted));
         assert_eq!(job.attempts_made(), 3);
         let error = job.last_error().unwrap();
@@ -122,7 +122,7 @@ async fn job_that_always_loses_lease_becomes_dead_letter() {
 async fn job_is_retried_after_force_release() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = enqueue_with(
+        let job_id = enqueue_with(
             fixture.another_manager(),
             "brief:7",
             ship_short_hold(&shop, 7, "job".into(), Action::HangOnce),
@@ -131,7 +131,7 @@ async fn job_is_retried_after_force_release() {
         let worker = shop.work(locks);
         shop.until_running(1).await;
         fixture.another_manager().force_release("brief:7").await.unwrap();
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_eq!(shop.runs("job"), 2);
         assert_eq!(shop.finished(), ["job"]);
         worker.stop().await;
@@ -143,14 +143,14 @@ async fn job_is_retried_after_force_release() {
 async fn successful_compensation_completes_job() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = enqueue_with(
+        let job_id = enqueue_with(
             fixture.another_manager(),
             "brief:7",
             ship_compensated(&shop, 7, "slow".into(), true),
         )
         .await;
         let worker = shop.work(locks);
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_eq!(shop.runs("slow"), 1);
         worker.stop().await;
     })
@@ -161,14 +161,14 @@ async fn successful_compensation_completes_job() {
 async fn failing_compensation_is_retried_until_dead_letter() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = enqueue_with(
+        let job_id = enqueue_with(
             fixture.another_manager(),
             "brief:7",
             ship_compensated(&shop, 7, "slow".into(), false),
         )
         .await;
         let worker = shop.work(locks);
-        let job = until_dead(locks, ticket).await;
+        let job = until_dead(locks, job_id).await;
         assert_eq!(job.cause(), Some(FailureReason::Failed));
         let error = job.last_error().unwrap();
         assert!(error.contains("the compensation failed"), "{error}");
@@ -182,7 +182,7 @@ async fn failing_compensation_is_retried_until_dead_letter() {
 async fn lock_key_of_wrong_redis_type_makes_dead_letter() {
     let fixture = Fixture::redis().await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-    let ticket = enqueue_with(
+    let job_id = enqueue_with(
         fixture.another_manager(),
         "order:7",
         ship_short_delay(&shop, 7, "job".into(), Action::Succeed),
@@ -190,7 +190,7 @@ async fn lock_key_of_wrong_redis_type_makes_dead_letter() {
     .await;
     fixture.server().unwrap().cli(&["LPUSH", "lock:order:7", "a", "list"]);
     let worker = shop.work(locks);
-    let job = until_dead(locks, ticket).await;
+    let job = until_dead(locks, job_id).await;
     assert_eq!(job.cause(), Some(FailureReason::Refused));
     let error = job.last_error().unwrap();
     assert!(error.contains("order:7"), "{error}");
@@ -206,10 +206,10 @@ async fn lock_key_of_wrong_redis_type_makes_dead_letter() {
 async fn running_job_reports_worker_and_lease_expiry() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
+        let job_id = shop.enqueue_free(7, "gate", Action::Gate).await;
         let worker = shop.work(fixture.another_manager());
         shop.until_running(1).await;
-        let job = get_job(locks, ticket).await;
+        let job = get_job(locks, job_id).await;
         assert_eq!(job.state(), JobState::Running);
         assert_eq!(job.worker(), Some("two"));
         assert_eq!(job.cause(), None);
@@ -217,7 +217,7 @@ async fn running_job_reports_worker_and_lease_expiry() {
         assert!(job.lease_expires_at().unwrap() > SystemTime::now() - ms(100));
         assert_eq!((job.next_attempt_at(), job.died_at()), (None, None));
         shop.open_gate(1);
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         worker.stop().await;
     })
     .await;

@@ -38,8 +38,8 @@ async fn worker_and_wait_sleep_until_job_is_due() {
     let shop = Shop::new(&locks);
     let _worker = shop.work(&locks);
     for _ in 0..2 {
-        let ticket = enqueue(&locks, &shop, "reminder").delay(MONTH).await.unwrap();
-        let outcome = assert_sleeps(MONTH, locks.queue().wait(ticket)).await;
+        let job_id = enqueue(&locks, &shop, "reminder").delay(MONTH).await.unwrap();
+        let outcome = assert_sleeps(MONTH, locks.queue().wait(job_id)).await;
         assert_eq!(outcome.unwrap(), JobOutcome::Done);
     }
     assert_sleeps(MONTH, sleep(MONTH)).await;
@@ -50,8 +50,8 @@ async fn worker_sleeps_until_unsupported_job_dies() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
     let _worker = WorkerTask::start(old_worker(&shop, &locks));
-    let ticket = enqueue(&locks, &shop, "unknown").await.unwrap();
-    assert_sleeps(HOUR, locks.queue().wait(ticket)).await.unwrap();
+    let job_id = enqueue(&locks, &shop, "unknown").await.unwrap();
+    assert_sleeps(HOUR, locks.queue().wait(job_id)).await.unwrap();
     assert_eq!(counts(&locks).await, [0, 0, 0, 1]);
 }
 
@@ -126,8 +126,8 @@ async fn job_is_due_after_exactly_its_time() {
 #[tokio::test(start_paused = true)]
 async fn wait_ends_with_its_manager() {
     let locks = LockManager::in_memory();
-    let ticket = enqueue(&locks, &Shop::new(&locks), "never").await.unwrap();
-    let (outcome, ()) = join(locks.queue().wait(ticket), async {
+    let job_id = enqueue(&locks, &Shop::new(&locks), "never").await.unwrap();
+    let (outcome, ()) = join(locks.queue().wait(job_id), async {
         sleep(HOUR).await;
         locks.shutdown(Duration::ZERO).await;
     })

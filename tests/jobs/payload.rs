@@ -1,6 +1,6 @@
 //! The job payload: human-readable JSON with the function's path and named arguments.
 
-use lock_runtime::jobs::Ticket;
+use lock_runtime::jobs::JobId;
 use lock_tests::{Fixture, RedisServer, each_backend};
 use serde_json::{Value, json};
 
@@ -15,16 +15,16 @@ fn parsed(text: &str) -> Value {
 pub(crate) const PAYLOADS: &str = "lock:distributed-lock:{queue:lock:}:payloads";
 
 /// Reads the payload of a job from Redis.
-pub(crate) fn payload(server: &RedisServer, ticket: Ticket) -> Value {
-    parsed(&server.cli(&["HGET", PAYLOADS, &ticket.to_string()]))
+pub(crate) fn payload(server: &RedisServer, job_id: JobId) -> Value {
+    parsed(&server.cli(&["HGET", PAYLOADS, &job_id.to_string()]))
 }
 
 #[tokio::test]
 async fn payload_has_named_arguments_and_no_state() {
     each_backend(async |fixture| {
         let (shop, name) = (Shop::new(fixture.manager()), "with \"quotes\", ünïcode and a\nline");
-        let ticket = shop.enqueue_free(7, name, Action::Sleep { ms: 3 }).await;
-        let job = get_job(fixture.another_manager(), ticket).await;
+        let job_id = shop.enqueue_free(7, name, Action::Sleep { ms: 3 }).await;
+        let job = get_job(fixture.another_manager(), job_id).await;
         let arguments = json!({ "order": 7, "name": name, "action": { "Sleep": { "ms": 3 } } });
         assert_eq!(parsed(job.arguments()), arguments);
         assert_eq!(job.function(), Some("jobs::functions::ship"));
@@ -65,8 +65,8 @@ async fn redis_payload_is_versioned_json() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::new(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
-    let ticket = shop.enqueue(7, "job", Action::Succeed).await;
-    let payload = payload(server, ticket);
+    let job_id = shop.enqueue(7, "job", Action::Succeed).await;
+    let payload = payload(server, job_id);
     assert_eq!(payload["version"], json!(1));
     assert_eq!(payload["function"], json!("jobs::functions::ship"));
     assert_eq!(

@@ -7,7 +7,7 @@ use lock_tests::acl::acl_rules;
 
 use crate::functions::ship_short_delay;
 use crate::support::{
-    Action, Shop, WorkerTask, assert_unavailable, counts, fail, get_job, hold, ms, ticket_of, until_dead, until_done,
+    Action, Shop, WorkerTask, assert_unavailable, counts, fail, get_job, hold, id_of, ms, until_dead, until_done,
     until_postponed, waiting,
 };
 
@@ -38,7 +38,7 @@ async fn permissions_from_guide_allow_every_job_operation() {
     until_done(&locks, slow).await;
     // A job is postponed because its lock is held, and another is cancelled.
     let guard = hold(&locks, 2).await;
-    let late = ticket_of(ship_short_delay(&shop, 2, "late".into(), Action::Succeed).await);
+    let late = id_of(ship_short_delay(&shop, 2, "late".into(), Action::Succeed).await);
     until_postponed(&locks, late).await;
     let waits = shop.enqueue(2, "waits", Action::Succeed).await;
     assert_eq!(queue.cancel(waits).await.unwrap(), Cancellation::Cancelled);

@@ -97,8 +97,8 @@ async fn drained_queue_leaves_few_permanent_keys() {
     let shop = Shop::new(&locks);
     let worker = shop.work(&locks);
     for order in 0..20 {
-        let ticket = shop.enqueue_free(order, &format!("job {order}"), Action::Succeed).await;
-        until_done(&locks, ticket).await;
+        let job_id = shop.enqueue_free(order, &format!("job {order}"), Action::Succeed).await;
+        until_done(&locks, job_id).await;
     }
     worker.stop().await;
     // Ignore the keys that expire within ten minutes, such as job outcomes.
@@ -216,9 +216,9 @@ async fn worker_with_backlog_polls_before_last_job_is_settled() {
     // Statements are pipelined only to a distant server.
     let fixture = Fixture::remote(Topology::Postgres, ms(20)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for order in [1, 2] {
-        tickets.push(shop.enqueue_retrying(order, "gated", Action::Gate).await);
+        job_ids.push(shop.enqueue_retrying(order, "gated", Action::Gate).await);
     }
     let is_due = async || counts(fixture.manager()).await == [2, 0, 0, 0];
     eventually("both are due", TIMEOUT, is_due).await;
@@ -230,8 +230,8 @@ async fn worker_with_backlog_polls_before_last_job_is_settled() {
     shop.open_gate(2);
     eventually("it polls", BELOW_POLL_INTERVAL, async || polls() > before).await;
     proxy.thaw();
-    for ticket in tickets {
-        until_done(fixture.manager(), ticket).await;
+    for job_id in job_ids {
+        until_done(fixture.manager(), job_id).await;
     }
     worker.stop().await;
     assert_eq!(shop.max_running(), 1);
@@ -253,10 +253,10 @@ async fn client_clock_is_never_sent_to_redis() {
         .await
         .unwrap();
     guard.release().await.unwrap();
-    until_done(&locks, lost.ticket().unwrap()).await;
+    until_done(&locks, lost.id().unwrap()).await;
     let guard = hold(&locks, 3).await;
     let hopeless = ship_short_delay(&shop, 3, "hopeless".into(), fail()).await;
-    let hopeless = hopeless.unwrap().ticket().unwrap();
+    let hopeless = hopeless.unwrap().id().unwrap();
     until_postponed(&locks, hopeless).await;
     guard.release().await.unwrap();
     until_dead(&locks, hopeless).await;

@@ -1,17 +1,17 @@
 //! A server that is killed and restarts with all of its data or with none.
 
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{FailureReason, JobOutcome, Ticket};
+use lock_runtime::jobs::{FailureReason, JobId, JobOutcome};
 use lock_tests::{Backend, RedisServer, TIMEOUT, eventually, on_each_server};
 
 use crate::support::{Action, Shop, assert_exclusive, counts, fail, hold, key, until_dead, until_done, until_ended};
 
 /// Waits until the job is done, and ignores errors meanwhile.
-async fn until_done_despite_outage(locks: &LockManager, ticket: Ticket) {
+async fn until_done_despite_outage(locks: &LockManager, job_id: JobId) {
     let queue = locks.queue();
-    let what = format!("the job {ticket} is done");
+    let what = format!("the job {job_id} is done");
     eventually(&what, TIMEOUT, async || {
-        queue.wait(ticket).await.is_ok_and(|end| end == JobOutcome::Done)
+        queue.wait(job_id).await.is_ok_and(|end| end == JobOutcome::Done)
     })
     .await;
 }
@@ -32,11 +32,11 @@ async fn restart_of_durable_server_loses_no_job(backend: Backend) {
     let bad = shop.enqueue_free(9, "bad", fail()).await;
     until_dead(&locks, bad).await;
     worker.stop().await;
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for order in 0..4 {
         let guard = hold(&locks, order).await;
         for number in 0..8 {
-            tickets.push(
+            job_ids.push(
                 shop.enqueue(order, &format!("{order}: {number}"), Action::Succeed)
                     .await,
             );
@@ -45,17 +45,17 @@ async fn restart_of_durable_server_loses_no_job(backend: Backend) {
     }
     // PostgreSQL flushes a release only with the next grant.
     let _flushed = hold(&locks, 9).await;
-    let before = job_contents(&locks, &tickets).await;
+    let before = job_contents(&locks, &job_ids).await;
     server.restart();
     connected(&locks).await;
     let [due, retrying, running, dead] = counts(&locks).await;
     assert_eq!((due + retrying, running, dead), (32, 0, 1));
-    assert_eq!(job_contents(&locks, &tickets).await, before);
+    assert_eq!(job_contents(&locks, &job_ids).await, before);
     let letter = locks.queue().get(bad).await.unwrap().unwrap();
     assert_eq!(letter.cause(), Some(FailureReason::Failed));
     let worker = shop.work(&locks);
-    for ticket in tickets {
-        until_done(&locks, ticket).await;
+    for job_id in job_ids {
+        until_done(&locks, job_id).await;
     }
     for order in 0..4 {
         let mut ended = shop.finished();
@@ -67,10 +67,10 @@ async fn restart_of_durable_server_loses_no_job(backend: Backend) {
 }
 
 /// The key, arguments and enqueue time of each job.
-async fn job_contents(locks: &LockManager, tickets: &[Ticket]) -> Vec<(String, String, std::time::SystemTime)> {
+async fn job_contents(locks: &LockManager, job_ids: &[JobId]) -> Vec<(String, String, std::time::SystemTime)> {
     let mut jobs = Vec::new();
-    for ticket in tickets {
-        let job = locks.queue().get(*ticket).await.unwrap().unwrap();
+    for job_id in job_ids {
+        let job = locks.queue().get(*job_id).await.unwrap().unwrap();
         jobs.push((job.key().to_string(), job.arguments().to_owned(), job.enqueued_at()));
     }
     jobs
@@ -82,11 +82,11 @@ async fn jobs_keep_order_across_server_restarts(backend: Backend) {
     let mut server = backend.start_durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for order in 0..3 {
         for number in 0..10 {
             let name = format!("{order}: {number}");
-            tickets.push(shop.enqueue_retrying(order, &name, Action::Sleep { ms: 15 }).await);
+            job_ids.push(shop.enqueue_retrying(order, &name, Action::Sleep { ms: 15 }).await);
         }
     }
     let worker = shop.work(&locks);
@@ -95,8 +95,8 @@ async fn jobs_keep_order_across_server_restarts(backend: Backend) {
         eventually(&what, TIMEOUT, async || shop.started().len() >= started).await;
         server.restart();
     }
-    for ticket in tickets {
-        until_done_despite_outage(&locks, ticket).await;
+    for job_id in job_ids {
+        until_done_despite_outage(&locks, job_id).await;
     }
     for order in 0..3 {
         let prefix = format!("{order}: ");
@@ -118,12 +118,12 @@ async fn job_running_during_restart_is_settled_and_runs_once(backend: Backend) {
     let mut server = backend.start_durable();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::new(&locks);
-    let ticket = shop.enqueue_retrying(7, "job", Action::Gate).await;
+    let job_id = shop.enqueue_retrying(7, "job", Action::Gate).await;
     let worker = shop.work(&locks);
     shop.until_running(1).await;
     server.restart();
     shop.open_gate(1);
-    until_done_despite_outage(&locks, ticket).await;
+    until_done_despite_outage(&locks, job_id).await;
     assert_eq!(shop.runs("job"), 1);
     worker.stop().await;
 }
@@ -140,8 +140,8 @@ async fn worker_runs_new_jobs_after_server_loses_all_data(backend: Backend) {
     server.restart_empty();
     connected(&locks).await;
     assert_eq!(locks.queue().wait(lost).await.unwrap(), JobOutcome::Unknown);
-    let ticket = shop.enqueue_retrying(7, "comes", Action::Succeed).await;
-    until_done_despite_outage(&locks, ticket).await;
+    let job_id = shop.enqueue_retrying(7, "comes", Action::Succeed).await;
+    until_done_despite_outage(&locks, job_id).await;
     assert_eq!(shop.runs("comes"), 1);
     // The restart also freed the lock, so a worker that had just leased the job may have run it.
     assert!(shop.runs("lost") <= 1);
@@ -157,9 +157,9 @@ async fn scripts_are_reloaded_after_script_flush() {
     for round in 0..4 {
         server.cli(&["SCRIPT", "FLUSH"]);
         let action = [Action::Succeed, fail()][round % 2].clone();
-        let ticket = shop.enqueue_free(7, "job", action).await;
+        let job_id = shop.enqueue_free(7, "job", action).await;
         server.cli(&["SCRIPT", "FLUSH"]);
-        until_ended(&locks, ticket).await;
+        until_ended(&locks, job_id).await;
     }
     assert_eq!(counts(&locks).await, [0, 0, 0, 2]);
     assert!(locks.inspect(key(7)).await.unwrap().is_none());

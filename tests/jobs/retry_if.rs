@@ -37,9 +37,9 @@ async fn error_after_unnoticed_loss_of_lease_is_retried() {
     }
     each_backend(async |fixture| {
         let (locks, operator) = (fixture.manager(), fixture.another_manager());
-        let ticket = locks.queue().enqueue(write(operator)).await.unwrap();
+        let job_id = locks.queue().enqueue(write(operator)).await.unwrap();
         let worker = WorkerTask::start(locks.worker().state(operator.clone()));
-        assert_eq!(until_dead(locks, ticket).await.attempts_made(), 2);
+        assert_eq!(until_dead(locks, job_id).await.attempts_made(), 2);
         worker.stop().await;
     })
     .await;
@@ -57,11 +57,11 @@ async fn outage_that_costs_no_lease_does_not_overrule_permanent_error(backend: B
     let server = backend.start();
     let (direct, proxy) = (Fixture::on(&*server).await, Arc::new(Proxy::to(&*server)));
     let locks = LockManager::connect(proxy.url()).await.unwrap();
-    let ticket = locks.queue().enqueue(validate(&proxy)).await.unwrap();
+    let job_id = locks.queue().enqueue(validate(&proxy)).await.unwrap();
     let worker = WorkerTask::start(locks.worker().state(Arc::clone(&proxy)));
     eventually("the outage", TIMEOUT, async || proxy.refused() > 0).await;
     tokio::time::sleep(Duration::from_secs(7)).await;
     proxy.refuse(false);
-    assert_eq!(until_dead(direct.manager(), ticket).await.attempts_made(), 1);
+    assert_eq!(until_dead(direct.manager(), job_id).await.attempts_made(), 1);
     worker.stop().await;
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{FailureReason, JobOutcome, JobState, Ticket};
+use lock_runtime::jobs::{FailureReason, JobId, JobOutcome, JobState};
 use lock_tests::traces::Traces;
 use lock_tests::{Backend, Fixture, TIMEOUT, each_backend, eventually, on_each_server};
 
@@ -13,14 +13,14 @@ use crate::child::{Child, Servers};
 use crate::functions::{Ledger, bill, ship_parcels};
 use crate::payload::PAYLOADS;
 use crate::support::{
-    Action, Shop, WorkerTask, enqueue_with, get_job, hold, old_worker, promptly, ticket_of, until_dead, until_done,
+    Action, Shop, WorkerTask, enqueue_with, get_job, hold, id_of, old_worker, promptly, until_dead, until_done,
     until_unsupported,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Enqueues a job that every worker supports, and leaves its lock free.
-async fn enqueue_bill(shop: &Shop, locks: &LockManager, order: u64) -> Ticket {
+async fn enqueue_bill(shop: &Shop, locks: &LockManager, order: u64) -> JobId {
     let ledger = Ledger(shop.with_manager(locks));
     enqueue_with(locks, &format!("bill:{order}"), bill(&ledger, order)).await
 }
@@ -38,7 +38,7 @@ async fn old_worker_leaves_unsupported_jobs_to_new_worker() {
         let [job] = &locks.queue().list(JobState::Unsupported, 0, 10).await.unwrap()[..] else {
             panic!("exactly one job must be listed");
         };
-        assert_eq!((job.ticket(), job.attempts_made()), (first, 0));
+        assert_eq!((job.id(), job.attempts_made()), (first, 0));
         assert_eq!(job.cause(), Some(FailureReason::MissingState));
         for part in ["jobs::functions::ship", "Shop", ".state("] {
             assert!(job.last_error().unwrap().contains(part), "{job:?}");
@@ -54,8 +54,8 @@ async fn old_worker_leaves_unsupported_jobs_to_new_worker() {
         assert_eq!(shop.finished(), ["bill", "first", "second"]);
         // While both workers run, the new one gets each job without waiting for its poll interval.
         for order in 0..6 {
-            let ticket = shop.enqueue_free(order, "at once", Action::Succeed).await;
-            until_done(locks, ticket).await;
+            let job_id = shop.enqueue_free(order, "at once", Action::Succeed).await;
+            until_done(locks, job_id).await;
         }
         assert_eq!(locks.queue().counts().await.unwrap().dead, 0);
         old.stop().await;
@@ -71,12 +71,12 @@ async fn backlog_of_unsupported_jobs_does_not_block_other_jobs() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let orders: Vec<u64> = (0..JOBS).collect();
-        let mut tickets = Vec::new();
+        let mut job_ids = Vec::new();
         for some in orders.chunks(50) {
             let some = some
                 .iter()
                 .map(|order| shop.enqueue_free(*order, "new", Action::Succeed));
-            tickets.extend(join_all(some).await);
+            job_ids.extend(join_all(some).await);
         }
         let known = enqueue_bill(&shop, locks, 7).await;
         let old = WorkerTask::start(old_worker(&shop, locks));
@@ -97,8 +97,8 @@ async fn backlog_of_unsupported_jobs_does_not_block_other_jobs() {
         for goal in (50..=orders.len()).step_by(50) {
             eventually("more have run", TIMEOUT, async || shop.runs("new") >= goal).await;
         }
-        for some in tickets.chunks(50) {
-            join_all(some.iter().map(|ticket| until_done(locks, *ticket))).await;
+        for some in job_ids.chunks(50) {
+            join_all(some.iter().map(|job_id| until_done(locks, *job_id))).await;
         }
         assert_eq!(shop.runs("new"), orders.len());
         old.stop().await;
@@ -122,12 +122,12 @@ async fn applications_sharing_namespace_run_their_own_jobs(backend: Backend) {
     assert_eq!(job.cause(), Some(FailureReason::UnknownFunction));
     assert!(job.last_error().unwrap().contains("test_child::queue::deliver"));
     let worker = Child::work(&servers.url(), &servers, "shared:");
-    for ticket in theirs {
-        until_done(&locks, ticket).await;
+    for job_id in theirs {
+        until_done(&locks, job_id).await;
     }
     for order in 0..4 {
-        let ticket = shop.enqueue_free(order, "ours", Action::Succeed).await;
-        until_done(&locks, ticket).await;
+        let job_id = shop.enqueue_free(order, "ours", Action::Succeed).await;
+        until_done(&locks, job_id).await;
     }
     worker.finish();
     ours.stop().await;
@@ -137,21 +137,21 @@ async fn applications_sharing_namespace_run_their_own_jobs(backend: Backend) {
 async fn job_unsupported_for_one_hour_becomes_dead_letter() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
-    let ticket = shop.enqueue_free(7, "unknown", Action::Succeed).await;
+    let job_id = shop.enqueue_free(7, "unknown", Action::Succeed).await;
     let old = WorkerTask::start(old_worker(&shop, &locks));
     until_unsupported(&locks, 1).await;
     tokio::time::sleep(59 * MINUTE).await;
-    assert_eq!(get_job(&locks, ticket).await.state(), JobState::Unsupported);
+    assert_eq!(get_job(&locks, job_id).await.state(), JobState::Unsupported);
     tokio::time::sleep(2 * MINUTE).await;
-    let job = get_job(&locks, ticket).await;
+    let job = get_job(&locks, job_id).await;
     assert_eq!((job.state(), job.attempts_made()), (JobState::Dead, 0));
     assert_eq!(job.cause(), Some(FailureReason::MissingState));
     let error = job.last_error().unwrap();
     assert!(error.contains("an hour") && error.contains("::ship"), "{error}");
 
     let new = shop.work(&locks);
-    assert!(locks.queue().retry(ticket).await.unwrap());
-    until_done(&locks, ticket).await;
+    assert!(locks.queue().retry(job_id).await.unwrap());
+    until_done(&locks, job_id).await;
     old.stop().await;
     new.stop().await;
 }
@@ -163,36 +163,36 @@ async fn job_waits_for_worker_that_is_busy_or_restarts() {
     let busy = WorkerTask::start(shop.worker(&locks).concurrency(1));
     shop.enqueue_free(1, "long", Action::Gate).await;
     shop.until_running(1).await;
-    let ticket = shop.enqueue_free(7, "patient", Action::Succeed).await;
+    let job_id = shop.enqueue_free(7, "patient", Action::Succeed).await;
     let old = WorkerTask::start(old_worker(&shop, &locks));
     until_unsupported(&locks, 1).await;
     tokio::time::sleep(180 * MINUTE).await;
-    assert_eq!(get_job(&locks, ticket).await.state(), JobState::Unsupported);
+    assert_eq!(get_job(&locks, job_id).await.state(), JobState::Unsupported);
     busy.abort().await;
     tokio::time::sleep(59 * MINUTE).await;
     shop.open_gate(1);
     let busy = shop.work(&locks);
-    let end = promptly("it runs", locks.queue().wait(ticket)).await.unwrap();
+    let end = promptly("it runs", locks.queue().wait(job_id)).await.unwrap();
     assert_eq!(end, JobOutcome::Done);
     old.stop().await;
     busy.stop().await;
 }
 
 /// Enqueues a job, and replaces `from` by `to` in its payload on the server, as if another version
-/// had enqueued it. Returns the ticket and the original payload.
-async fn enqueue_changed(fixture: &Fixture, shop: &Shop, from: &str, to: &str) -> (Ticket, String) {
+/// had enqueued it. Returns the ID and the original payload.
+async fn enqueue_changed(fixture: &Fixture, shop: &Shop, from: &str, to: &str) -> (JobId, String) {
     let guard = hold(fixture.another_manager(), 7).await;
-    let ticket = ticket_of(ship_parcels(shop, 7, 2, "here".into(), Some("!".into())).await);
-    let original = fixture.server().unwrap().cli(&["HGET", PAYLOADS, &ticket.to_string()]);
+    let job_id = id_of(ship_parcels(shop, 7, 2, "here".into(), Some("!".into())).await);
+    let original = fixture.server().unwrap().cli(&["HGET", PAYLOADS, &job_id.to_string()]);
     assert!(original.contains(from), "{from} is not in {original}");
-    set_payload(fixture, ticket, &original.replace(from, to));
+    set_payload(fixture, job_id, &original.replace(from, to));
     guard.release().await.unwrap();
-    (ticket, original)
+    (job_id, original)
 }
 
-fn set_payload(fixture: &Fixture, ticket: Ticket, payload: &str) {
+fn set_payload(fixture: &Fixture, job_id: JobId, payload: &str) {
     let server = fixture.server().unwrap();
-    server.cli(&["HSET", PAYLOADS, &ticket.to_string(), payload]);
+    server.cli(&["HSET", PAYLOADS, &job_id.to_string(), payload]);
 }
 
 #[tokio::test]
@@ -211,12 +211,12 @@ async fn job_of_compatible_version_runs() {
         ),
         ("jobs::functions::ship_parcels", "shop::send", "2 parcels to here!"),
     ] {
-        let (ticket, _) = enqueue_changed(&fixture, &shop, from, to).await;
+        let (job_id, _) = enqueue_changed(&fixture, &shop, from, to).await;
         let worker = shop.work(locks);
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         worker.stop().await;
         assert_eq!(shop.finished().last().unwrap(), ran_as, "{to}");
-        let warnings = traces.events(|event| event.is_warning() && event.shown("ticket") == [ticket.to_string()]);
+        let warnings = traces.events(|event| event.is_warning() && event.shown("job_id") == [job_id.to_string()]);
         assert_eq!(warnings.len(), usize::from(to.contains("removed")), "{to}");
         for warning in warnings {
             assert_eq!(warning.fields.get("unknown"), "removed");
@@ -242,19 +242,19 @@ async fn job_of_incompatible_version_waits_for_another_worker() {
         ),
     ] {
         let shop = Shop::new(locks);
-        let (ticket, original) = enqueue_changed(&fixture, &shop, from, to).await;
+        let (job_id, original) = enqueue_changed(&fixture, &shop, from, to).await;
         let later = shop.enqueue_free(7, "later", Action::Succeed).await;
         let worker = shop.work(locks);
-        let is_unsupported = async || get_job(locks, ticket).await.state() == JobState::Unsupported;
+        let is_unsupported = async || get_job(locks, job_id).await.state() == JobState::Unsupported;
         eventually("the job is unsupported", TIMEOUT, is_unsupported).await;
-        let job = get_job(locks, ticket).await;
+        let job = get_job(locks, job_id).await;
         assert_eq!((job.cause(), job.attempts_made()), (Some(cause), 0), "{to}");
         assert!(job.last_error().unwrap().contains(named), "{job:?}");
         assert_eq!(get_job(locks, later).await.attempts_made(), 0);
         assert_eq!(shop.started(), [""; 0]);
 
         // Restore the payload, to simulate that a worker of the matching version starts.
-        set_payload(&fixture, ticket, &original);
+        set_payload(&fixture, job_id, &original);
         let other = shop.work(fixture.another_manager());
         until_done(locks, later).await;
         assert_eq!(shop.finished(), ["2 parcels to here!", "later"]);
@@ -267,17 +267,17 @@ async fn job_of_incompatible_version_waits_for_another_worker() {
 async fn corrupt_payload_is_dead_letter_until_repaired_and_retried() {
     let fixture = Fixture::redis().await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-    let (ticket, repaired) = enqueue_changed(&fixture, &shop, "", "").await;
-    set_payload(&fixture, ticket, "not { json");
+    let (job_id, repaired) = enqueue_changed(&fixture, &shop, "", "").await;
+    set_payload(&fixture, job_id, "not { json");
     let worker = shop.work(locks);
-    let job = until_dead(locks, ticket).await;
+    let job = until_dead(locks, job_id).await;
     assert_eq!(job.cause(), Some(FailureReason::Unreadable));
     assert_eq!((job.function(), job.arguments()), (None, "not { json"));
     until_done(locks, shop.enqueue_free(7, "later", Action::Succeed).await).await;
 
-    set_payload(&fixture, ticket, &repaired);
-    assert!(locks.queue().retry(ticket).await.unwrap());
-    until_done(locks, ticket).await;
+    set_payload(&fixture, job_id, &repaired);
+    assert!(locks.queue().retry(job_id).await.unwrap());
+    until_done(locks, job_id).await;
     assert_eq!(shop.finished(), ["later", "2 parcels to here!"]);
     worker.stop().await;
 }

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{join_all, join4, poll_immediate};
-use lock_runtime::jobs::{Cancellation, JobState, Ticket};
+use lock_runtime::jobs::{Cancellation, JobId, JobState};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::common::LONG;
 use lock_tests::{Backend, Fixture, TIMEOUT, Topology, eventually_blocking, on_each_server, poll_until, spawn, within};
@@ -64,9 +64,9 @@ async fn assert_success_and_failure_are_stored(fixture: &Fixture) {
     assert_eq!([due, retrying, running, dead], [0, 0, 0, 1], "{}", fixture.name());
 }
 
-async fn assert_handed_back(fixture: &Fixture, tickets: &[Ticket]) {
-    for ticket in tickets {
-        let job = get_job(fixture.another_manager(), *ticket).await;
+async fn assert_handed_back(fixture: &Fixture, job_ids: &[JobId]) {
+    for job_id in job_ids {
+        let job = get_job(fixture.another_manager(), *job_id).await;
         assert_eq!(
             (job.state(), job.attempts_made(), job.worker()),
             (JobState::Due, 0, None),
@@ -100,7 +100,7 @@ async fn shorter_grace_hands_jobs_back() {
         let (other, shop) = (fixture.another_manager(), Shop::new(fixture.another_manager()));
         let _held = hold(other, 3).await;
         let queue = other.queue();
-        let tickets = [
+        let job_ids = [
             queue
                 .enqueue(ship(&shop, 1, "hangs".into(), Action::Hang))
                 .await
@@ -112,10 +112,10 @@ async fn shorter_grace_hands_jobs_back() {
             let locks = fixture.builder().connect().await.unwrap();
             let worker = spawn(shop.worker(&locks).grace(of_worker).run());
             shop.until_running(2).await;
-            until_postponed(other, tickets[2]).await;
+            until_postponed(other, job_ids[2]).await;
             promptly("the shutdown", locks.shutdown(of_manager)).await;
             assert_eq!(shop.running(), 0);
-            assert_handed_back(&fixture, &tickets).await;
+            assert_handed_back(&fixture, &job_ids).await;
             promptly("the worker ends", worker).await.unwrap().unwrap();
         }
     })
@@ -126,14 +126,14 @@ async fn shorter_grace_hands_jobs_back() {
 async fn jobs_that_cannot_be_stopped_are_handed_back() {
     on_all_backends(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let tickets = [
+        let job_ids = [
             locks.queue().enqueue(blocks(&shop, 1)).await.unwrap(),
             locks.queue().enqueue(compensates_forever(&shop, 2)).await.unwrap(),
         ];
         let _worker = spawn(shop.worker(locks).run());
         shop.until_started(2).await;
         within(TIMEOUT, "the shutdown", locks.shutdown(ms(100))).await;
-        assert_handed_back(&fixture, &tickets).await;
+        assert_handed_back(&fixture, &job_ids).await;
         shop.perform(9, "the end", &Action::Succeed).await.unwrap();
     })
     .await;
@@ -143,11 +143,11 @@ async fn jobs_that_cannot_be_stopped_are_handed_back() {
 async fn job_is_dropped_before_it_is_handed_back_although_its_worker_is_not_polled() {
     on_all_backends(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = locks.queue().enqueue(continues(&shop, 1)).await.unwrap();
+        let job_id = locks.queue().enqueue(continues(&shop, 1)).await.unwrap();
         let mut worker = pin!(shop.worker(locks).run());
         poll_until(&mut worker, shop.until_running(1)).await;
         within(TIMEOUT, "the shutdown", locks.shutdown(ms(100))).await;
-        assert_handed_back(&fixture, &[ticket]).await;
+        assert_handed_back(&fixture, &[job_id]).await;
         assert_eq!(shop.running(), 0);
     })
     .await;
@@ -245,10 +245,10 @@ async fn enqueue_without_reply_is_unavailable_in_shutdown(backend: Backend) {
 #[tokio::test(start_paused = true)]
 async fn queue_is_open_to_all_during_grace_and_then_to_compensations() {
     #[distributed_lock(key = "endless", compensate = follow_up(shop), manager = shop)]
-    async fn endless(shop: &Shop) -> Result<Ticket, LockError> {
+    async fn endless(shop: &Shop) -> Result<JobId, LockError> {
         std::future::pending().await
     }
-    async fn follow_up(shop: &Shop) -> Result<Ticket, LockError> {
+    async fn follow_up(shop: &Shop) -> Result<JobId, LockError> {
         sleep(ms(1_000)).await;
         shop.as_ref().queue().enqueue(continues(shop, 1)).await
     }

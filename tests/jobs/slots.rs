@@ -63,15 +63,15 @@ async fn full_worker_gives_back_lock_and_job() {
             WorkerTask::start(shop.worker(locks).concurrency(1)),
             hold(other, 7).await,
         );
-        let ticket = shop.enqueue(7, "waits", Action::Succeed).await;
-        until_postponed(locks, ticket).await;
+        let job_id = shop.enqueue(7, "waits", Action::Succeed).await;
+        until_postponed(locks, job_id).await;
         shop.enqueue_free(8, "fills", Action::Hang).await;
         shop.until_running(1).await;
         guard.release().await.unwrap();
         eventually("the lock is free", TIMEOUT, async || can_acquire(other, &key(7)).await).await;
         assert_eq!(shop.started(), ["fills"]);
         let idle = shop.work(other);
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         idle.stop().await;
         full.abort().await;
     })
@@ -88,13 +88,13 @@ async fn job_runs_although_its_worker_and_its_lock_are_always_busy() {
     };
     poll_until(join_all((0..2).map(take_turns)), async {
         sleep(ms(1_000)).await;
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+        let job_id = shop.enqueue(7, "job", Action::Succeed).await;
         shop.enqueue_free(8, "first", Action::Sleep { ms: 5_000 }).await;
         for _ in 0..100 {
             shop.enqueue_free(8, "fills", Action::Sleep { ms: 40_350 }).await;
         }
         let _worker = WorkerTask::start(shop.worker(&locks).concurrency(1));
-        timeout(LONG, locks.queue().wait(ticket)).await.unwrap().unwrap();
+        timeout(LONG, locks.queue().wait(job_id)).await.unwrap().unwrap();
     })
     .await;
 }
@@ -152,17 +152,17 @@ async fn backlog_with_hold_at_least_starves_no_call() {
 async fn wait_for_slot_does_not_use_up_max_hold() {
     let locks = LockManager::in_memory();
     let (shop, guard) = (Shop::new(&locks), locks.lock("brief:7").acquire().await.unwrap());
-    let ticket = locks
+    let job_id = locks
         .queue()
         .enqueue(ship_short_hold(&shop, 7, "job".into(), Action::Sleep { ms: 800 }))
         .await
         .unwrap();
     let _worker = WorkerTask::start(shop.worker(&locks).concurrency(1));
-    until_postponed(&locks, ticket).await;
+    until_postponed(&locks, job_id).await;
     shop.enqueue_free(8, "fills", Action::Sleep { ms: 500 }).await;
     shop.until_running(1).await;
     drop(guard);
-    until_done(&locks, ticket).await;
+    until_done(&locks, job_id).await;
     assert_eq!(shop.runs("job"), 1);
 }
 
@@ -175,9 +175,9 @@ async fn cancelled_jobs_do_not_pile_up_in_wait_queue() {
         hold(&locks, 7).await,
     );
     for _ in 0..5 {
-        let ticket = shop.enqueue(7, "cancelled", Action::Succeed).await;
+        let job_id = shop.enqueue(7, "cancelled", Action::Succeed).await;
         sleep(ms(50)).await;
-        assert_eq!(locks.queue().cancel(ticket).await.unwrap(), Cancellation::Cancelled);
+        assert_eq!(locks.queue().cancel(job_id).await.unwrap(), Cancellation::Cancelled);
     }
     shop.enqueue_free(8, "fills", Action::Hang).await;
     shop.until_running(1).await;

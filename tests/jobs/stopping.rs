@@ -1,7 +1,7 @@
 //! A worker is stopped, dropped, or shut down with its manager: running jobs finish or return to
 //! the queue, and none is lost.
 
-use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
+use lock_runtime::jobs::{JobId, JobOutcome, Outcome};
 use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::{Fixture, Topology, each_backend, eventually, spawn};
 
@@ -12,12 +12,12 @@ use crate::support::{
 };
 
 /// Waits until the job is back in the queue, with no attempt used and its lock free.
-async fn until_returned(locks: &LockManager, ticket: Ticket) {
+async fn until_returned(locks: &LockManager, job_id: JobId) {
     eventually("the job is back in the queue", BELOW_POLL_INTERVAL, async || {
         waiting(locks).await == 1
     })
     .await;
-    let job = get_job(locks, ticket).await;
+    let job = get_job(locks, job_id).await;
     assert_eq!(
         (job.attempts_made(), job.cause(), job.worker()),
         (0, None, None),
@@ -31,7 +31,7 @@ async fn until_returned(locks: &LockManager, ticket: Ticket) {
 async fn stopping_worker_waits_for_running_bodies() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
+        let job_id = shop.enqueue_free(7, "gate", Action::Gate).await;
         let worker = shop.work(locks);
         shop.until_running(1).await;
         let stopped = worker.request_stop();
@@ -42,7 +42,7 @@ async fn stopping_worker_waits_for_running_bodies() {
         assert_eq!(shop.finished(), ["gate"]);
         // The worker settled the job before it stopped.
         assert_eq!(
-            fixture.another_manager().queue().wait(ticket).await.unwrap(),
+            fixture.another_manager().queue().wait(job_id).await.unwrap(),
             JobOutcome::Done
         );
         assert_eq!(counts(locks).await, [0; 4]);
@@ -79,7 +79,7 @@ async fn stopping_worker_takes_no_new_jobs() {
 async fn worker_stopped_during_poll_returns_leased_jobs() {
     let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
-    let ticket = shop.enqueue_free(7, "leased too late", Action::Succeed).await;
+    let job_id = shop.enqueue_free(7, "leased too late", Action::Succeed).await;
     proxy.freeze_before_the(1, POLL);
     let worker = shop.work(fixture.manager());
     eventually("the worker polls", BELOW_POLL_INTERVAL, async || proxy.is_frozen()).await;
@@ -88,14 +88,14 @@ async fn worker_stopped_during_poll_returns_leased_jobs() {
     proxy.thaw();
     promptly("the worker stops", stopped).await.unwrap().unwrap();
     assert_eq!(shop.started(), [""; 0]);
-    until_returned(fixture.manager(), ticket).await;
+    until_returned(fixture.manager(), job_id).await;
 }
 
 #[tokio::test]
 async fn shutdown_during_poll_returns_leased_jobs() {
     let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
     let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
-    let ticket = shop.enqueue_free(7, "leased too late", Action::Succeed).await;
+    let job_id = shop.enqueue_free(7, "leased too late", Action::Succeed).await;
     proxy.freeze_after_the(1, POLL);
     let _worker = shop.work(fixture.manager());
     eventually("the worker polls", BELOW_POLL_INTERVAL, async || proxy.is_frozen()).await;
@@ -103,7 +103,7 @@ async fn shutdown_during_poll_returns_leased_jobs() {
         tokio::time::sleep(ms(100)).await;
         proxy.thaw();
     });
-    until_returned(fixture.another_manager(), ticket).await;
+    until_returned(fixture.another_manager(), job_id).await;
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn job_is_done_if_worker_is_dropped_before_release() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, ms(1)).await;
         let (shop, proxy) = (Shop::new(fixture.manager()), &fixture.proxies()[0]);
-        let ticket = shop.enqueue_free(7, "gate", Action::Gate).await;
+        let job_id = shop.enqueue_free(7, "gate", Action::Gate).await;
         let worker = shop.work(fixture.manager());
         shop.until_running(1).await;
         proxy.freeze();
@@ -119,7 +119,7 @@ async fn job_is_done_if_worker_is_dropped_before_release() {
         shop.until_running(0).await;
         worker.abort().await;
         proxy.thaw();
-        until_done(fixture.another_manager(), ticket).await;
+        until_done(fixture.another_manager(), job_id).await;
         assert_eq!(shop.runs("gate"), 1);
     }
 }
@@ -152,7 +152,7 @@ async fn ship_with_another(#[state] shop: &Shop, order: u64, other: u64) -> Resu
 async fn running_job_acquires_second_lock_and_finishes_during_shutdown() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = enqueue_with(fixture.another_manager(), "order:7", ship_with_another(&shop, 7, 8)).await;
+        let job_id = enqueue_with(fixture.another_manager(), "order:7", ship_with_another(&shop, 7, 8)).await;
         let worker = shop.work(locks);
         shop.until_running(1).await;
         let shutdown = locks.shutdown(BELOW_POLL_INTERVAL);
@@ -162,7 +162,7 @@ async fn running_job_acquires_second_lock_and_finishes_during_shutdown() {
             shop.open_gate(1);
         };
         tokio::join!(shutdown, opens);
-        until_done(fixture.another_manager(), ticket).await;
+        until_done(fixture.another_manager(), job_id).await;
         assert_eq!(shop.finished(), ["outer", "inner"]);
         eventually("the worker has ended", BELOW_POLL_INTERVAL, async || {
             !worker.is_running()
@@ -176,7 +176,7 @@ async fn running_job_acquires_second_lock_and_finishes_during_shutdown() {
 async fn worker_returns_jobs_when_its_runtime_ends() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let ticket = shop.enqueue_free(7, "job", Action::HangOnce).await;
+        let job_id = shop.enqueue_free(7, "job", Action::HangOnce).await;
         let worker = shop.worker(fixture.another_manager());
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let thread = std::thread::spawn(move || {
@@ -195,7 +195,7 @@ async fn worker_returns_jobs_when_its_runtime_ends() {
         eventually("the body is dropped", BELOW_POLL_INTERVAL, async || shop.running() == 0).await;
         // The job must return long before its lease would expire.
         let worker = shop.work(locks);
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         assert_exclusive(&shop);
         worker.stop().await;
     })
@@ -217,12 +217,12 @@ async fn end_of_grace_runs_compensation_and_returns_job() {
     for undo in [Action::Succeed, crate::support::fail(), Action::Gate] {
         let locks = LockManager::in_memory();
         let shop = Shop::new(&locks);
-        let ticket = locks.queue().enqueue(charge(&shop, undo)).await.unwrap();
+        let job_id = locks.queue().enqueue(charge(&shop, undo)).await.unwrap();
         let worker = WorkerTask::start(shop.worker(&locks).grace(ms(100)));
         shop.until_running(1).await;
         worker.stop().await;
         assert_eq!(shop.started(), ["charge", "refund"]);
-        until_returned(&locks, ticket).await;
+        until_returned(&locks, job_id).await;
     }
 }
 
@@ -256,7 +256,7 @@ async fn job_that_blocks_past_grace_is_done_unless_it_has_seen_its_stop() {
     let case = async |(continues, watches)| {
         let locks = LockManager::in_memory();
         let shop = Shop::new(&locks);
-        let ticket = match continues {
+        let job_id = match continues {
             true => locks
                 .queue()
                 .enqueue(blocks_and_continues(&shop, watches))
@@ -271,8 +271,8 @@ async fn job_that_blocks_past_grace_is_done_unless_it_has_seen_its_stop() {
             .await
             .unwrap();
         match watches {
-            true => until_returned(&locks, ticket).await,
-            false => until_done(&locks, ticket).await,
+            true => until_returned(&locks, job_id).await,
+            false => until_done(&locks, job_id).await,
         }
         assert_eq!(shop.runs("refund") > 0, watches && !continues);
     };
@@ -286,7 +286,7 @@ async fn warning_names_finished_jobs_whose_outcome_was_not_saved(backend: lock_t
     for shuts_down in [false, true] {
         let fixture = lock_tests::Fixture::remote(backend.topology(), ms(0)).await;
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        let tickets = [
+        let job_ids = [
             shop.enqueue_free(1, "a", Action::Gate).await,
             shop.enqueue_free(2, "b", Action::Gate).await,
         ];
@@ -301,11 +301,11 @@ async fn warning_names_finished_jobs_whose_outcome_was_not_saved(backend: lock_t
         }
         worker.request_stop().await.unwrap().unwrap();
         let warnings = traces.warnings("stopped before it could save the outcome");
-        for ticket in tickets.map(|ticket| ticket.to_string()) {
+        for job_id in job_ids.map(|job_id| job_id.to_string()) {
             assert!(
                 warnings
                     .iter()
-                    .any(|warning| warning.fields.get("tickets").contains(&ticket)),
+                    .any(|warning| warning.fields.get("job_ids").contains(&job_id)),
                 "{warnings:?}"
             );
         }

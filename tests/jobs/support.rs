@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::jobs::{Job, JobOutcome, Outcome, Ticket, Worker};
+use lock_runtime::jobs::{Job, JobId, JobOutcome, Outcome, Worker};
 use lock_runtime::{LockError, LockGuard, LockManager};
 use lock_tests::{TIMEOUT, eventually, spawn, within};
 use serde::{Deserialize, Serialize};
@@ -134,8 +134,8 @@ impl Shop {
 
     /// Enqueues a job for an order whose lock is held. A job that fails or panics gets only one
     /// attempt.
-    pub(crate) async fn enqueue(&self, order: u64, name: &str, action: Action) -> Ticket {
-        ticket_of(match action {
+    pub(crate) async fn enqueue(&self, order: u64, name: &str, action: Action) -> JobId {
+        id_of(match action {
             Action::Fail(_) | Action::Panic(_) => {
                 functions::ship_one_attempt(self, order, name.to_owned(), action).await
             }
@@ -144,15 +144,15 @@ impl Shop {
     }
 
     /// Enqueues a job for an order whose lock is free, by holding the lock during the call.
-    pub(crate) async fn enqueue_free(&self, order: u64, name: &str, action: Action) -> Ticket {
+    pub(crate) async fn enqueue_free(&self, order: u64, name: &str, action: Action) -> JobId {
         let guard = hold(&self.locks, order).await;
-        let ticket = self.enqueue(order, name, action).await;
+        let job_id = self.enqueue(order, name, action).await;
         guard.release().await.unwrap();
-        ticket
+        job_id
     }
 
     /// Like [`Shop::enqueue_free`], but the job has many attempts and a short delay.
-    pub(crate) async fn enqueue_retrying(&self, order: u64, name: &str, action: Action) -> Ticket {
+    pub(crate) async fn enqueue_retrying(&self, order: u64, name: &str, action: Action) -> JobId {
         let call = functions::ship_many_attempts(self, order, name.to_owned(), action);
         enqueue_with(&self.locks, &key(order), call).await
     }
@@ -334,28 +334,28 @@ pub(crate) async fn hold_key(locks: &LockManager, key: &str) -> LockGuard {
 }
 
 /// Waits for the outcome of a job.
-pub(crate) async fn until_ended(locks: &LockManager, ticket: Ticket) -> JobOutcome {
+pub(crate) async fn until_ended(locks: &LockManager, job_id: JobId) -> JobOutcome {
     let queue = locks.queue();
-    let what = format!("the job {ticket} ends");
-    promptly(&what, queue.wait(ticket)).await.unwrap()
+    let what = format!("the job {job_id} ends");
+    promptly(&what, queue.wait(job_id)).await.unwrap()
 }
 
 /// Waits for a job, which must succeed.
-pub(crate) async fn until_done(locks: &LockManager, ticket: Ticket) {
-    assert_eq!(until_ended(locks, ticket).await, JobOutcome::Done);
+pub(crate) async fn until_done(locks: &LockManager, job_id: JobId) {
+    assert_eq!(until_ended(locks, job_id).await, JobOutcome::Done);
 }
 
 /// Waits for a job, which must become a dead letter.
-pub(crate) async fn until_dead(locks: &LockManager, ticket: Ticket) -> Job {
-    let end = until_ended(locks, ticket).await;
+pub(crate) async fn until_dead(locks: &LockManager, job_id: JobId) -> Job {
+    let end = until_ended(locks, job_id).await;
     assert!(matches!(end, JobOutcome::Dead { .. }), "{end:?}");
-    get_job(locks, ticket).await
+    get_job(locks, job_id).await
 }
 
 /// Reads a job, which must exist.
-pub(crate) async fn get_job(locks: &LockManager, ticket: Ticket) -> Job {
-    let job = locks.queue().get(ticket).await.unwrap();
-    job.unwrap_or_else(|| panic!("the job {ticket} does not exist"))
+pub(crate) async fn get_job(locks: &LockManager, job_id: JobId) -> Job {
+    let job = locks.queue().get(job_id).await.unwrap();
+    job.unwrap_or_else(|| panic!("the job {job_id} does not exist"))
 }
 
 /// The numbers of due, retrying, running and dead jobs.
@@ -377,34 +377,31 @@ pub(crate) fn assert_exclusive(shop: &Shop) {
 }
 
 /// Waits until the job has failed, or waits for its lock in a worker.
-pub(crate) async fn until_postponed(locks: &LockManager, ticket: Ticket) {
+pub(crate) async fn until_postponed(locks: &LockManager, job_id: JobId) {
     eventually("a worker has postponed the job", TIMEOUT, async || {
-        let holder = locks.inspect(get_job(locks, ticket).await.key()).await.unwrap();
-        let job = get_job(locks, ticket).await;
+        let holder = locks.inspect(get_job(locks, job_id).await.key()).await.unwrap();
+        let job = get_job(locks, job_id).await;
         job.last_error().is_some() || (holder.is_some_and(|holder| holder.waiters() > 0) && job.worker().is_none())
     })
     .await;
 }
 
-/// Makes `call` while the lock `key` is held, releases the lock, and returns the job's ticket.
+/// Makes `call` while the lock `key` is held, releases the lock, and returns the job's ID.
 pub(crate) async fn enqueue_with<T, E: Debug>(
     locks: &LockManager,
     key: &str,
     call: impl Future<Output = Result<Outcome<T>, E>>,
-) -> Ticket {
+) -> JobId {
     let guard = hold_key(locks, key).await;
-    let ticket = ticket_of(call.await);
+    let job_id = id_of(call.await);
     guard.release().await.unwrap();
-    ticket
+    job_id
 }
 
-/// The ticket of a call that must have been enqueued.
+/// The ID of a call that must have been enqueued.
 #[track_caller]
-pub(crate) fn ticket_of<T, E: Debug>(result: Result<Outcome<T>, E>) -> Ticket {
-    result
-        .unwrap()
-        .ticket()
-        .expect("the call ran, although its lock is held")
+pub(crate) fn id_of<T, E: Debug>(result: Result<Outcome<T>, E>) -> JobId {
+    result.unwrap().id().expect("the call ran, although its lock is held")
 }
 
 /// Asserts that a call fails as unavailable in time, and that its body does not run.
@@ -431,7 +428,7 @@ pub(crate) async fn until_unsupported(locks: &LockManager, count: u64) {
     .await;
 }
 
-/// A ticket that belongs to no job.
-pub(crate) fn unknown_ticket() -> Ticket {
+/// An ID that belongs to no job.
+pub(crate) fn unknown_id() -> JobId {
     "3f0e3c4e-8f6b-4d0e-9d4e-5a4c1c1d2b3a".parse().unwrap()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use lock_runtime::jobs::{Outcome, Ticket, TracePropagation};
+use lock_runtime::jobs::{JobId, Outcome, TracePropagation};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::traces::{Fields, Traced, Traces};
 use lock_tests::{TIMEOUT, each_backend, eventually};
@@ -25,7 +25,7 @@ fn runs(name: &str) -> Vec<Fields> {
 }
 
 /// Enqueues a job with the key `traced:<name>`, and leaves its lock free.
-async fn enqueue_traced(locks: &LockManager, shop: &Shop, name: &str, action: Action) -> Ticket {
+async fn enqueue_traced(locks: &LockManager, shop: &Shop, name: &str, action: Action) -> JobId {
     let call = ship_traced(shop, name.to_owned(), action);
     enqueue_with(locks, &format!("traced:{name}"), call).await
 }
@@ -36,23 +36,23 @@ async fn successful_job_has_enqueue_event_and_span_without_warnings() {
     each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("run-{}", fixture.name()));
         let shop = Shop::new(locks);
-        let ticket = enqueue_traced(locks, &shop, &name, Action::Succeed).await;
+        let job_id = enqueue_traced(locks, &shop, &name, Action::Succeed).await;
         let worker = shop.work(locks);
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         let runs = runs(&name);
         assert_eq!(runs.len(), 1, "{runs:?}");
         assert_eq!(runs[0].get("key"), format!("traced:{name}"));
-        assert_eq!(runs[0].get("ticket"), ticket.to_string());
+        assert_eq!(runs[0].get("job_id"), job_id.to_string());
         assert_eq!(runs[0].get("function"), "jobs::functions::ship_traced");
         assert_eq!(runs[0].get("attempt"), "1");
         worker.stop().await;
         let spans = Traces::of_process().spans(|span| span.fields.say(&format!("traced:{name}")));
         assert!(!spans.is_empty() && !spans.iter().any(Traced::is_warning), "{spans:?}");
 
-        let mut events = events_with(&ticket.to_string());
+        let mut events = events_with(&job_id.to_string());
         let enqueued = events.iter().find(|event| event.fields.say("job enqueued")).unwrap();
         assert_eq!(enqueued.fields.get("key"), format!("traced:{name}"));
-        assert_eq!(enqueued.fields.get("ticket"), ticket.to_string());
+        assert_eq!(enqueued.fields.get("job_id"), job_id.to_string());
         events.extend(events_with(&format!("traced:{name}")));
         assert!(!events.iter().any(Traced::is_warning), "{events:?}");
     })
@@ -74,17 +74,17 @@ async fn direct_call_has_no_job_span() {
 }
 
 #[tokio::test]
-async fn dead_letter_logs_warning_with_function_key_ticket_and_reason() {
+async fn dead_letter_logs_warning_with_function_key_id_and_reason() {
     Traces::of_process();
     each_backend(async |fixture| {
         let (locks, name) = (fixture.manager(), format!("dead-{}", fixture.name()));
         let shop = Shop::new(locks);
         let worker = shop.work(locks);
-        let ticket = enqueue_traced(locks, &shop, &name, fail()).await;
-        until_dead(locks, ticket).await;
+        let job_id = enqueue_traced(locks, &shop, &name, fail()).await;
+        until_dead(locks, job_id).await;
         let warned = async || {
             let mut events = events_with("no stock");
-            events.retain(|event| event.is_warning() && event.shown("ticket") == [ticket.to_string()]);
+            events.retain(|event| event.is_warning() && event.shown("job_id") == [job_id.to_string()]);
             events.iter().any(|event| {
                 event.shown("key") == [format!("traced:{name}")]
                     && event.shown("function") == ["jobs::functions::ship_traced"]
@@ -154,16 +154,16 @@ async fn trace_context_propagates_from_caller_to_job() {
         let name = format!("carried-{}", fixture.name());
         let request = format!("request-of-{name}");
         let shop = Shop::new(&caller);
-        let ticket = REQUEST
+        let job_id = REQUEST
             .scope(request.clone(), enqueue_traced(&caller, &shop, &name, Action::Succeed))
             .await;
         let worker = shop.work(&locks);
-        until_done(&locks, ticket).await;
+        until_done(&locks, job_id).await;
         worker.stop().await;
         let arrived = events_with(&request);
         assert_eq!(arrived.len(), 1, "{arrived:?}");
         let (span, fields) = arrived[0].spans.last().unwrap();
-        assert_eq!((*span, fields.get("ticket")), ("job", ticket.to_string().as_str()));
+        assert_eq!((*span, fields.get("job_id")), ("job", job_id.to_string().as_str()));
     })
     .await;
 }
@@ -175,14 +175,14 @@ async fn worker_without_propagation_ignores_trace_context() {
         let caller = fixture.builder().trace_propagation(Requests).connect().await.unwrap();
         let name = format!("not-carried-{}", fixture.name());
         let shop = Shop::new(&caller);
-        let ticket = REQUEST
+        let job_id = REQUEST
             .scope(
                 "ignored".to_owned(),
                 enqueue_traced(&caller, &shop, &name, Action::Succeed),
             )
             .await;
         let worker = shop.work(fixture.manager());
-        until_done(fixture.manager(), ticket).await;
+        until_done(fixture.manager(), job_id).await;
         worker.stop().await;
     })
     .await;
@@ -233,12 +233,12 @@ async fn dead_letter_names_its_job_once_with_any_filter() {
         let traces = Traces::with_filter(filter);
         let _subscriber = tracing::subscriber::set_default(traces.clone());
         let locks = LockManager::in_memory();
-        let ticket = locks.queue().enqueue(invoice(&locks, 7)).await.unwrap();
+        let job_id = locks.queue().enqueue(invoice(&locks, 7)).await.unwrap();
         let worker = WorkerTask::start(locks.worker().state(locks.clone()));
-        until_dead(&locks, ticket).await;
+        until_dead(&locks, job_id).await;
         worker.stop().await;
         let errors = traces.warnings("became a dead letter");
-        assert_eq!(errors[0].shown("ticket"), [ticket.to_string()]);
+        assert_eq!(errors[0].shown("job_id"), [job_id.to_string()]);
         assert_eq!(errors[0].shown("key"), ["invoice:7"]);
     }
 }

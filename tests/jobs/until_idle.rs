@@ -62,7 +62,7 @@ async fn retry_that_is_not_due_stays_with_jobs_behind_it() {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let failing = locks.queue().enqueue(fail_for_an_hour(1)).await.unwrap();
         shop.enqueue(1, "behind", Action::Succeed).await;
-        assert_eq!(drain(&shop, locks).await.failures()[0].ticket(), failing);
+        assert_eq!(drain(&shop, locks).await.failures()[0].id(), failing);
         assert_eq!(drain(&shop, locks).await.failures(), []);
         assert_eq!(get_job(locks, failing).await.attempts_made(), 1);
         assert_eq!(counts(locks).await, [1, 1, 0, 0]);
@@ -168,11 +168,11 @@ async fn report_names_function_key_and_message_of_panic() {
 async fn report_lists_job_that_dies_because_no_worker_can_run_it() {
     let locks = LockManager::in_memory();
     let shop = Shop::new(&locks);
-    let ticket = shop.enqueue_free(1, "job", Action::Succeed).await;
+    let job_id = shop.enqueue_free(1, "job", Action::Succeed).await;
     for state in [JobState::Unsupported, JobState::Dead] {
         let report = old_worker(&shop, &locks).run_until_idle().await.unwrap();
         assert_eq!(
-            (report.failures().len(), get_job(&locks, ticket).await.state()),
+            (report.failures().len(), get_job(&locks, job_id).await.state()),
             (1, state)
         );
         sleep(DAY).await;

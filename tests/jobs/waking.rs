@@ -9,7 +9,7 @@ use lock_tests::{Backend, Fixture, TIMEOUT, each_backend, on_each_server, poll_u
 use tokio::time::sleep;
 
 use crate::functions::{ship, ship_short_delay};
-use crate::support::{Action, Shop, WorkerTask, hold, key, ms, ticket_of, until_done, until_postponed};
+use crate::support::{Action, Shop, WorkerTask, hold, id_of, key, ms, until_done, until_postponed};
 
 #[tokio::test]
 async fn every_kind_of_release_wakes_worker() {
@@ -24,15 +24,15 @@ async fn every_kind_of_release_wakes_worker() {
             ("force", other),
         ] {
             let guard = hold(holder, 7).await;
-            let ticket = shop.enqueue(7, how, Action::Succeed).await;
-            until_postponed(own, ticket).await;
+            let job_id = shop.enqueue(7, how, Action::Succeed).await;
+            until_postponed(own, job_id).await;
             assert_eq!(shop.runs(how), 0, "{how}");
             match how {
                 "drop" => drop(guard),
                 "force" => assert!(other.force_release(key(7)).await.unwrap()),
                 _ => guard.release().await.unwrap(),
             }
-            until_done(own, ticket).await;
+            until_done(own, job_id).await;
             assert_eq!(shop.runs(how), 1, "{how}");
         }
         worker.stop().await;
@@ -48,12 +48,12 @@ async fn job_runs_when_lock_expires_and_not_before() {
         let holder = lock.acquire().await.unwrap();
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
         let worker = shop.work(locks);
-        let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+        let job_id = shop.enqueue(7, "job", Action::Succeed).await;
         shop.until_started(1).await;
         let waited = started.elapsed();
         assert!(waited >= ttl - ms(20), "it began after {waited:?}");
         assert!(!holder.lease().is_held());
-        until_done(locks, ticket).await;
+        until_done(locks, job_id).await;
         worker.stop().await;
     })
     .await;
@@ -67,9 +67,9 @@ async fn job_runs_when_foreign_lock_expires(backend: Backend) {
     server.add_foreign_holder("lock:order:7", ms(1_500));
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let worker = shop.work(locks);
-    let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+    let job_id = shop.enqueue(7, "job", Action::Succeed).await;
     assert_eq!(shop.started(), [""; 0]);
-    until_done(locks, ticket).await;
+    until_done(locks, job_id).await;
     worker.stop().await;
 }
 
@@ -85,7 +85,7 @@ async fn job_runs_after_release_without_notification() {
     until_waited_for(locks, &key(7)).await;
     // A foreign client releases the lock without a notification.
     server.delete_lock("lock:order:7");
-    until_done(locks, outcome.ticket().unwrap()).await;
+    until_done(locks, outcome.id().unwrap()).await;
     worker.stop().await;
 }
 
@@ -106,8 +106,8 @@ async fn release_racing_with_enqueue_is_never_missed() {
                 tokio::task::yield_now().await;
             }
             guard.release().await.unwrap();
-            if let Some(ticket) = call.await.unwrap().unwrap().ticket() {
-                until_done(locks, ticket).await;
+            if let Some(job_id) = call.await.unwrap().unwrap().id() {
+                until_done(locks, job_id).await;
             }
         }
         assert_eq!(shop.finished().len(), 40);
@@ -124,13 +124,13 @@ async fn worker_is_woken_after_its_connections_are_killed(backend: Backend) {
     let guard = hold(fixture.another_manager(), 7).await;
     let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
     let worker = shop.work(locks);
-    let ticket = shop.enqueue(7, "job", Action::Succeed).await;
+    let job_id = shop.enqueue(7, "job", Action::Succeed).await;
     // The second kill also hits clients that are just reconnecting.
     for _ in 0..2 {
         server.cut_sessions();
     }
     guard.release().await.unwrap();
-    until_done(locks, ticket).await;
+    until_done(locks, job_id).await;
     worker.stop().await;
 }
 
@@ -198,7 +198,7 @@ async fn job_and_calls_take_turns_behind_long_holds() {
     poll_until(join_all((0..5).map(take_turns)), async {
         for round in 0..5 {
             sleep(ms(100)).await;
-            ticket_of(ship_short_delay(&shop, 7, round.to_string(), Action::Succeed).await);
+            id_of(ship_short_delay(&shop, 7, round.to_string(), Action::Succeed).await);
             // Each caller has at most one turn before it.
             sleep(ms(46_000)).await;
             assert_eq!(shop.finished().len(), round + 1);

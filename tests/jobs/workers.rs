@@ -12,10 +12,10 @@ use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, get_job
 async fn later_worker_state_replaces_state_of_same_type() {
     each_backend(async |fixture| {
         let (first, last) = (Shop::new(fixture.manager()), Shop::new(fixture.manager()));
-        let ticket = first.enqueue_free(7, "job", Action::Succeed).await;
+        let job_id = first.enqueue_free(7, "job", Action::Succeed).await;
         let worker = fixture.manager().worker().state(first.clone()).state(last.clone());
         let worker = WorkerTask::start(worker);
-        until_done(fixture.manager(), ticket).await;
+        until_done(fixture.manager(), job_id).await;
         assert_eq!((first.runs("job"), last.runs("job")), (0, 1));
         worker.stop().await;
     })
@@ -72,8 +72,8 @@ async fn two_workers_share_jobs() {
         let two = WorkerTask::start(shop.worker(fixture.another_manager()).concurrency(1));
         shop.until_running(2).await;
         let mut workers = Vec::new();
-        for ticket in [first, second] {
-            let job = get_job(locks, ticket).await;
+        for job_id in [first, second] {
+            let job = get_job(locks, job_id).await;
             workers.push(job.worker().unwrap().to_owned());
         }
         workers.sort();
@@ -93,16 +93,16 @@ async fn competing_workers_run_each_job_once() {
         let shop = Shop::new(fixture.manager());
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let workers = [one, two, one, two].map(|locks| shop.work(locks));
-        let mut tickets = Vec::new();
+        let mut job_ids = Vec::new();
         for order in 0..20 {
             // Each release wakes all workers.
-            tickets.push(
+            job_ids.push(
                 shop.enqueue_free(order, &order.to_string(), Action::Sleep { ms: 1 })
                     .await,
             );
         }
-        for (order, ticket) in tickets.into_iter().enumerate() {
-            until_done(one, ticket).await;
+        for (order, job_id) in job_ids.into_iter().enumerate() {
+            until_done(one, job_id).await;
             assert_eq!(shop.runs(&order.to_string()), 1, "job {order}");
         }
         join_all(workers.map(WorkerTask::stop)).await;

@@ -72,9 +72,9 @@ async fn calls_jobs_and_notifications_work_on_few_sessions() {
         };
         try_join_all((0..80).map(call)).await.unwrap();
         for queue in [locks.queue(), other.queue()] {
-            let ticket = queue.enqueue(nap(0)).await.unwrap();
+            let job_id = queue.enqueue(nap(0)).await.unwrap();
             assert_eq!(
-                within(TIMEOUT, "the job", queue.wait(ticket)).await.unwrap(),
+                within(TIMEOUT, "the job", queue.wait(job_id)).await.unwrap(),
                 JobOutcome::Done
             );
         }
@@ -99,7 +99,7 @@ async fn stuck_queue_closes_no_session_and_costs_no_job_lease() {
         locks.queue().counts().await.unwrap();
         spawn(locks.worker().run_until(pending::<()>()));
     }
-    let ticket = queue.enqueue(nap(7)).await.unwrap();
+    let job_id = queue.enqueue(nap(7)).await.unwrap();
     eventually("the job runs", TIMEOUT, async || {
         queue.counts().await.unwrap().running == 1
     })
@@ -109,7 +109,7 @@ async fn stuck_queue_closes_no_session_and_costs_no_job_lease() {
     let logins = proxy.connections() - before;
     assert!(logins <= 20, "{logins}");
     assert_eq!(
-        within(TIMEOUT, "the job", queue.wait(ticket)).await.unwrap(),
+        within(TIMEOUT, "the job", queue.wait(job_id)).await.unwrap(),
         JobOutcome::Done
     );
 }
@@ -174,9 +174,9 @@ impl FullServer {
 
 async fn assert_works(locks: &LockManager) {
     renews(locks, "a").await;
-    let (queue, ticket) = (locks.queue(), locks.queue().enqueue(nap(0)).await.unwrap());
+    let (queue, job_id) = (locks.queue(), locks.queue().enqueue(nap(0)).await.unwrap());
     assert_eq!(
-        within(TIMEOUT, "the job", queue.wait(ticket)).await.unwrap(),
+        within(TIMEOUT, "the job", queue.wait(job_id)).await.unwrap(),
         JobOutcome::Done
     );
 }
@@ -256,7 +256,7 @@ async fn reads_pass_pipelined_enqueues_on_stuck_queue() {
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), SECOND / 50);
     let locks = connect(&database.url_at(proxy.port())).await;
-    let (queue, ticket) = (locks.queue(), locks.queue().enqueue(nap(0)).await.unwrap());
+    let (queue, job_id) = (locks.queue(), locks.queue().enqueue(nap(0)).await.unwrap());
     let _stuck = session(&database.url(), LOCK_QUEUE).await;
     let enqueue = async |number| {
         sleep(SECOND / 10 * number).await;
@@ -273,7 +273,7 @@ async fn reads_pass_pipelined_enqueues_on_stuck_queue() {
             join_all((0..60).map(read))
         ))
     };
-    lock_tests::poll_until(queue.wait(ticket), all).await;
+    lock_tests::poll_until(queue.wait(job_id), all).await;
 }
 
 #[tokio::test]

@@ -145,14 +145,14 @@ async fn many_dead_letters_are_counted_once_and_stay_exact() {
     let dead = async || queue.counts().await.unwrap().dead;
     database.sql(&dead_letters());
     assert_eq!(dead().await, ROWS);
-    let ticket = queue.enqueue(mail(&locks, false)).await.unwrap();
+    let job_id = queue.enqueue(mail(&locks, false)).await.unwrap();
     let worker = locks.worker().state(locks.clone());
-    worker.run_until(queue.wait(ticket)).await.unwrap();
+    worker.run_until(queue.wait(job_id)).await.unwrap();
     assert_eq!(dead().await, ROWS + 1);
-    assert!(queue.retry(ticket).await.unwrap());
+    assert!(queue.retry(job_id).await.unwrap());
     assert_eq!(dead().await, ROWS);
     queue
-        .cancel(queue.list(JobState::Dead, 0, 1).await.unwrap()[0].ticket())
+        .cancel(queue.list(JobState::Dead, 0, 1).await.unwrap()[0].id())
         .await
         .unwrap();
     assert_eq!(dead().await, ROWS - 1);

@@ -16,15 +16,15 @@ async fn task(#[state] locks: &LockManager, number: u32) -> Result<Outcome<()>, 
     Ok(Outcome::Done(()))
 }
 
-async fn enqueue(locks: &LockManager, number: u32) -> lock_runtime::jobs::Ticket {
+async fn enqueue(locks: &LockManager, number: u32) -> lock_runtime::jobs::JobId {
     let guard = hold(locks, &format!("task:{number}")).await;
-    let ticket = task(locks, number).await.unwrap().ticket().unwrap();
+    let job_id = task(locks, number).await.unwrap().id().unwrap();
     guard.release().await.unwrap();
-    ticket
+    job_id
 }
 
-async fn until_done(locks: &LockManager, ticket: lock_runtime::jobs::Ticket) {
-    let outcome = within(TIMEOUT, "the job", locks.queue().wait(ticket)).await;
+async fn until_done(locks: &LockManager, job_id: lock_runtime::jobs::JobId) {
+    let outcome = within(TIMEOUT, "the job", locks.queue().wait(job_id)).await;
     assert_eq!(outcome.unwrap(), JobOutcome::Done);
 }
 
@@ -129,7 +129,7 @@ async fn running_job_keeps_lease_while_its_row_is_locked() {
     let fixture = Fixture::postgres().await;
     let (locks, gate) = (fixture.manager(), Arc::new(Semaphore::new(0)));
     let guard = hold(locks, "export").await;
-    let ticket = export(locks, &gate).await.unwrap().ticket().unwrap();
+    let job_id = export(locks, &gate).await.unwrap().id().unwrap();
     guard.release().await.unwrap();
     let worker = locks
         .worker()
@@ -149,7 +149,7 @@ async fn running_job_keeps_lease_while_its_row_is_locked() {
     operator.batch_execute(poll).await.unwrap();
     assert_eq!(job("state, stalls"), "running|0");
     gate.add_permits(1);
-    until_done(locks, ticket).await;
+    until_done(locks, job_id).await;
 }
 
 #[tokio::test]
@@ -175,12 +175,12 @@ async fn idle_worker_reconnects_to_new_primary_after_failover() {
     .await;
     let direct = connect(&new.url()).await;
     let guard = hold(&direct, "task:2").await;
-    let ticket = task(&direct, 2).await.unwrap().ticket().unwrap();
+    let job_id = task(&direct, 2).await.unwrap().id().unwrap();
     let counts = locks.queue().counts().await.unwrap();
     assert_eq!(counts.due + counts.retrying + counts.running, 1);
     assert!(is_taken(&locks, "task:2").await);
     guard.release().await.unwrap();
-    until_done(&direct, ticket).await;
+    until_done(&direct, job_id).await;
 }
 
 #[tokio::test]

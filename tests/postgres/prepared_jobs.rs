@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use lock_runtime::jobs::{Cancellation, JobOutcome, PreparedJob, Ticket};
+use lock_runtime::jobs::{Cancellation, JobId, JobOutcome, PreparedJob};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{Fixture, TIMEOUT, within};
 use tokio_postgres::Client;
@@ -19,14 +19,14 @@ async fn send(#[state] locks: &LockManager, #[state] sent: &Sent, id: u32, text:
     Ok(())
 }
 
-async fn enqueue(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, Ticket) {
+async fn enqueue(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, JobId) {
     let transaction = session(fixture.url(), "BEGIN ISOLATION LEVEL SERIALIZABLE").await;
     let job = PreparedJob::new(send(fixture.manager(), sent, 1, text.to_owned())).unwrap();
     transaction
         .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
         .await
         .unwrap();
-    (transaction, job.ticket())
+    (transaction, job.id())
 }
 
 #[tokio::test]
@@ -36,9 +36,9 @@ async fn uncommitted_job_neither_runs_nor_delays_other_jobs() {
         let scene = async {
             let (open, lost) = enqueue(&fixture, &sent, "rolled back").await;
             let late = enqueue(&fixture, &sent, "late").await;
-            for (transaction, ticket) in [enqueue(&fixture, &sent, "early").await, late] {
+            for (transaction, job_id) in [enqueue(&fixture, &sent, "early").await, late] {
                 transaction.batch_execute("COMMIT").await.unwrap();
-                let outcome = within(5 * SECOND, "the job", locks.queue().wait(ticket)).await;
+                let outcome = within(5 * SECOND, "the job", locks.queue().wait(job_id)).await;
                 assert_eq!(outcome.unwrap(), JobOutcome::Done);
             }
             open.batch_execute("ROLLBACK").await.unwrap();
@@ -54,20 +54,20 @@ async fn uncommitted_job_neither_runs_nor_delays_other_jobs() {
 #[tokio::test]
 async fn prepared_jobs_keep_order_and_can_be_cancelled() {
     each_way(async |fixture| {
-        let (locks, sent, mut tickets) = (fixture.manager(), Sent::default(), Vec::new());
+        let (locks, sent, mut job_ids) = (fixture.manager(), Sent::default(), Vec::new());
         let guard = hold(locks, "mail:1:send").await;
         for text in ["1", "cancelled", "3"] {
-            let (transaction, ticket) = enqueue(&fixture, &sent, text).await;
+            let (transaction, job_id) = enqueue(&fixture, &sent, text).await;
             transaction.batch_execute("COMMIT").await.unwrap();
-            tickets.push(ticket);
+            job_ids.push(job_id);
             if text == "1" {
                 send(locks, &sent, 1, "2".to_owned()).await.unwrap();
             }
         }
-        assert_eq!(locks.queue().cancel(tickets[1]).await.unwrap(), Cancellation::Cancelled);
+        assert_eq!(locks.queue().cancel(job_ids[1]).await.unwrap(), Cancellation::Cancelled);
         drop(guard);
         let worker = locks.worker().state(locks.clone()).state(sent.clone());
-        within(TIMEOUT, "the jobs", worker.run_until(locks.queue().wait(tickets[2])))
+        within(TIMEOUT, "the jobs", worker.run_until(locks.queue().wait(job_ids[2])))
             .await
             .unwrap();
         assert_eq!(*sent.lock().unwrap(), ["1", "2", "3"]);
@@ -113,9 +113,9 @@ async fn backlog_whose_ties_outlast_their_jobs_starves_no_call() {
     }
     let fixture = lock_tests::Fixture::postgres().await;
     let (locks, client) = (fixture.manager(), std::sync::Arc::new(session(fixture.url(), "").await));
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for _ in 0..3 {
-        tickets.push(locks.queue().enqueue(leave_open(&client)).await.unwrap());
+        job_ids.push(locks.queue().enqueue(leave_open(&client)).await.unwrap());
     }
     spawn(
         locks
@@ -123,11 +123,11 @@ async fn backlog_whose_ties_outlast_their_jobs_starves_no_call() {
             .state(client.clone())
             .run_until(std::future::pending::<()>()),
     );
-    locks.queue().wait(tickets[0]).await.unwrap();
+    locks.queue().wait(job_ids[0]).await.unwrap();
     lock_tests::until_waited_for(locks, "a").await;
     let call = spawn(fixture.another_manager().lock("a").acquire());
-    for ticket in &tickets[..2] {
-        locks.queue().wait(*ticket).await.unwrap();
+    for job_id in &job_ids[..2] {
+        locks.queue().wait(*job_id).await.unwrap();
         let both_wait = async || {
             locks
                 .inspect("a")
@@ -139,7 +139,7 @@ async fn backlog_whose_ties_outlast_their_jobs_starves_no_call() {
         client.batch_execute("COMMIT").await.unwrap();
     }
     let _guard = call.await.unwrap().unwrap();
-    assert!(locks.queue().get(tickets[2]).await.unwrap().is_some());
+    assert!(locks.queue().get(job_ids[2]).await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -164,7 +164,7 @@ async fn prepared_job_runs_at_its_time() {
 
         let worker = locks.worker().state(locks.clone()).state(sent.clone());
         worker
-            .run_until(within(TIMEOUT, "the job", locks.queue().wait(soon.ticket())))
+            .run_until(within(TIMEOUT, "the job", locks.queue().wait(soon.id())))
             .await
             .unwrap();
         assert!(began.elapsed().unwrap() >= SECOND / 4);
@@ -200,12 +200,12 @@ async fn enqueue_behind_overdue_job_of_transaction_wakes_worker() {
     let (locks, sent) = (fixture.manager(), Sent::default());
     let scene = async {
         let run = async |id, text: &str| {
-            let ticket = locks
+            let job_id = locks
                 .queue()
                 .enqueue(send(locks, &sent, id, text.to_owned()))
                 .await
                 .unwrap();
-            within(TIMEOUT, "the job", locks.queue().wait(ticket)).await.unwrap();
+            within(TIMEOUT, "the job", locks.queue().wait(job_id)).await.unwrap();
         };
         run(2, "warm-up").await;
         // Let the worker's last poll pass.

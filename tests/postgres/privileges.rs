@@ -62,7 +62,7 @@ async fn use_everything(url: &str) {
     guard.release().await.unwrap();
     assert!(is_taken(&locks, "tied").await);
     transaction.batch_execute("COMMIT").await.unwrap();
-    let done = async { assert_eq!(locks.queue().wait(job.ticket()).await.unwrap(), JobOutcome::Done) };
+    let done = async { assert_eq!(locks.queue().wait(job.id()).await.unwrap(), JobOutcome::Done) };
     let worker = locks.worker().state(locks.clone());
     within(TIMEOUT, "the job", worker.run_until(done)).await.unwrap();
 

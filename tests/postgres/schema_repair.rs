@@ -128,7 +128,7 @@ async fn repair_keeps_locks_results_and_jobs_and_counts_them() {
     let counts = || database.sql("SELECT jobs, scheduled FROM distributed_lock.namespace");
     let guard = hold(&locks, "held").await;
     pay(&locks, 1).await.unwrap();
-    let ticket = queue.enqueue(job(&locks, 1)).await.unwrap();
+    let job_id = queue.enqueue(job(&locks, 1)).await.unwrap();
     queue.enqueue(job(&locks, 2)).await.unwrap();
     queue.enqueue(job(&locks, 3)).delay(LONG).await.unwrap();
     database
@@ -143,7 +143,7 @@ async fn repair_keeps_locks_results_and_jobs_and_counts_them() {
     assert_eq!(pay(&locks, 2).await.unwrap(), 1);
     guard.extend().await.unwrap();
     spawn(locks.worker().state(locks.clone()).run());
-    let outcome = within(TIMEOUT, "the job", queue.wait(ticket)).await;
+    let outcome = within(TIMEOUT, "the job", queue.wait(job_id)).await;
     assert_eq!(outcome.unwrap(), JobOutcome::Done);
     eventually("both jobs are done", TIMEOUT, async || counts() == "0|1").await;
 
@@ -153,8 +153,8 @@ async fn repair_keeps_locks_results_and_jobs_and_counts_them() {
     assert_eq!(counts(), "0|0");
     assert!(guard.extend().await.unwrap_err().is_lost());
     assert!(hold(&locks, "held").await.fence() > guard.fence());
-    let ticket = queue.enqueue(job(&locks, 4)).await.unwrap();
-    let outcome = within(TIMEOUT, "the job", queue.wait(ticket)).await;
+    let job_id = queue.enqueue(job(&locks, 4)).await.unwrap();
+    let outcome = within(TIMEOUT, "the job", queue.wait(job_id)).await;
     assert_eq!(outcome.unwrap(), JobOutcome::Done);
 }
 

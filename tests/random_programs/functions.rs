@@ -1,7 +1,7 @@
 //! The annotated functions that programs call. To test another option, add a row to the table.
 
 use futures_util::future::BoxFuture;
-use lock_runtime::jobs::{Queued, Ticket};
+use lock_runtime::jobs::{JobId, Queued};
 use lock_runtime::{LockError, Skipped, distributed_lock};
 use serde::{Deserialize, Serialize};
 
@@ -125,7 +125,7 @@ pub(crate) enum Reply {
     Compensated,
     Skipped,
     #[serde(skip)]
-    Queued(Ticket),
+    Queued(JobId),
 }
 
 impl Skipped for Reply {
@@ -135,8 +135,8 @@ impl Skipped for Reply {
 }
 
 impl Queued for Reply {
-    fn queued(ticket: Ticket) -> Self {
-        Self::Queued(ticket)
+    fn queued(job_id: JobId) -> Self {
+        Self::Queued(job_id)
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use lock_runtime::Lease;
-use lock_runtime::jobs::Ticket;
+use lock_runtime::jobs::JobId;
 use lock_tests::traces::Traces;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -66,7 +66,7 @@ pub(crate) struct Call {
     /// When the caller got its result, or dropped the call.
     pub(crate) caller_left: Option<Instant>,
     pub(crate) has_timed_out: bool,
-    pub(crate) ticket: Option<Ticket>,
+    pub(crate) job_id: Option<JobId>,
     pub(crate) outcome: Outcome,
 }
 

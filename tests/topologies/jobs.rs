@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use lock_runtime::jobs::{JobOutcome, Outcome, Ticket};
+use lock_runtime::jobs::{JobId, JobOutcome, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{ClusterGroup, SentinelGroup, TIMEOUT, eventually, spawn, within};
 use tokio::sync::oneshot;
@@ -33,16 +33,16 @@ impl Shop {
     }
 
     /// Enqueues `count` jobs by holding their lock meanwhile.
-    async fn enqueue(&self, job: &str, count: u32) -> Vec<Ticket> {
+    async fn enqueue(&self, job: &str, count: u32) -> Vec<JobId> {
         let request = self.locks.lock(format!("job:{job}")).ttl(LONG);
         let guard = request.acquire().await.unwrap();
-        let mut tickets = Vec::new();
+        let mut job_ids = Vec::new();
         for number in 1..=count {
             let outcome = ship(self, job.to_owned(), number).await.unwrap();
-            tickets.push(outcome.ticket().expect("the lock is taken"));
+            job_ids.push(outcome.id().expect("the lock is taken"));
         }
         guard.release().await.unwrap();
-        tickets
+        job_ids
     }
 
     fn worker(&self) -> (oneshot::Sender<()>, JoinHandle<Result<(), LockError>>) {
@@ -51,12 +51,12 @@ impl Shop {
         (stop, spawn(worker.run_until(stopped)))
     }
 
-    async fn all_done(&self, tickets: &[Ticket]) {
-        for ticket in tickets {
+    async fn all_done(&self, job_ids: &[JobId]) {
+        for job_id in job_ids {
             // Retry, because the request may come while there is no master.
             let end = async {
                 loop {
-                    if let Ok(end) = self.locks.queue().wait(*ticket).await {
+                    if let Ok(end) = self.locks.queue().wait(*job_id).await {
                         return end;
                     }
                 }
@@ -74,10 +74,10 @@ impl Shop {
 async fn cluster_keeps_jobs_on_one_node_and_runs_all() {
     let cluster = ClusterGroup::start();
     let shop = Shop::at(&cluster.url()).await;
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     // The locks are in different slots, but share one queue.
     for job in ["a", "b", "c", "d"] {
-        tickets.extend(shop.enqueue(job, 5).await);
+        job_ids.extend(shop.enqueue(job, 5).await);
     }
     let queues: Vec<_> = cluster
         .nodes()
@@ -86,7 +86,7 @@ async fn cluster_keeps_jobs_on_one_node_and_runs_all() {
         .collect();
     assert_eq!(queues.iter().filter(|has| **has).count(), 1, "{queues:?}");
     let (stop, worker) = shop.worker();
-    shop.all_done(&tickets).await;
+    shop.all_done(&job_ids).await;
     drop(stop);
     worker.await.unwrap().unwrap();
     let mut ran = shop.ran();
@@ -98,12 +98,12 @@ async fn cluster_keeps_jobs_on_one_node_and_runs_all() {
 async fn jobs_run_in_order_across_slot_migration() {
     let cluster = ClusterGroup::start();
     let shop = Shop::at(&cluster.url()).await;
-    let tickets = shop.enqueue("a", 5).await;
+    let job_ids = shop.enqueue("a", 5).await;
     let slot = cluster.slot_of("{queue:lock:}");
     let old = cluster.master_of(slot);
     let (stop, worker) = shop.worker();
     cluster.move_slot(slot, (old + 1) % 3);
-    shop.all_done(&tickets).await;
+    shop.all_done(&job_ids).await;
     drop(stop);
     worker.await.unwrap().unwrap();
     assert_eq!(shop.ran(), [1, 2, 3, 4, 5]);
@@ -113,7 +113,7 @@ async fn jobs_run_in_order_across_slot_migration() {
 async fn replicated_jobs_survive_sentinel_failover() {
     let mut group = SentinelGroup::start();
     let shop = Shop::at(&group.url()).await;
-    let tickets = shop.enqueue("a", 5).await;
+    let job_ids = shop.enqueue("a", 5).await;
     eventually("the replica has the jobs", TIMEOUT, async || {
         let jobs = group.servers[1].cli(&["HLEN", "lock:distributed-lock:{queue:lock:}:jobs"]);
         jobs.trim() == "5"
@@ -121,7 +121,7 @@ async fn replicated_jobs_survive_sentinel_failover() {
     .await;
     assert_eq!(group.fail_over(), 1);
     let (stop, worker) = shop.worker();
-    shop.all_done(&tickets).await;
+    shop.all_done(&job_ids).await;
     drop(stop);
     worker.await.unwrap().unwrap();
     assert_eq!(shop.ran(), [1, 2, 3, 4, 5]);
@@ -144,7 +144,7 @@ async fn call_does_not_pass_due_job_during_slot_migration() {
         migration.finish();
     };
     let (second, ()) = tokio::join!(ship(&shop, "a".into(), 2), finish);
-    let second = second.unwrap().ticket().expect("the call is a job");
+    let second = second.unwrap().id().expect("the call is a job");
     let (stop, worker) = shop.worker();
     shop.all_done(&[first, second]).await;
     drop(stop);

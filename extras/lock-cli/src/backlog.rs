@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::JobState::{Due, Retrying, Running, Scheduled, Unsupported};
-use lock_runtime::jobs::{JobState, Queue, Ticket};
+use lock_runtime::jobs::{JobId, JobState, Queue};
 use lock_runtime::{LockError, admin};
 
 use crate::server::Server;
@@ -19,7 +19,7 @@ const CONCURRENT_REQUESTS: usize = 100;
 /// so that later jobs are kept. A later `coalesce` call that joins a listed job goes with it.
 pub(crate) struct Backlog {
     pub(crate) namespace: String,
-    tickets: Vec<Ticket>,
+    job_ids: Vec<JobId>,
 }
 
 impl Backlog {
@@ -30,9 +30,9 @@ impl Backlog {
             if !queue.list(Running, 0, 1).await?.is_empty() {
                 eprintln!("some jobs in {namespace:?} have started; they are kept, even if their worker has died");
             }
-            let (namespace, tickets) = (namespace.clone(), waiting_jobs(queue).await?);
-            if !tickets.is_empty() {
-                found.push(Self { namespace, tickets });
+            let (namespace, job_ids) = (namespace.clone(), waiting_jobs(queue).await?);
+            if !job_ids.is_empty() {
+                found.push(Self { namespace, job_ids });
             }
         }
         if found.len() > 1 {
@@ -50,7 +50,7 @@ impl Backlog {
         Ok(confirm::ask(&format!(
             "{} has waiting or scheduled jobs ({} in the namespace {:?}). Permanently delete all of them?",
             server.url,
-            self.tickets.len(),
+            self.job_ids.len(),
             self.namespace
         ))?)
     }
@@ -59,24 +59,24 @@ impl Backlog {
     pub(crate) async fn cancel(&self, queue: &Queue) -> Result<u64, LockError> {
         let mut count = 0;
         // The last job goes first. Otherwise each deletion would let a worker start the next job.
-        for tickets in self.tickets.rchunks(CONCURRENT_REQUESTS) {
-            let cancelled = cancel_waiting(queue, tickets).await;
+        for job_ids in self.job_ids.rchunks(CONCURRENT_REQUESTS) {
+            let cancelled = cancel_waiting(queue, job_ids).await;
             count +=
                 cancelled.inspect_err(|_| eprintln!("at least {count} deleted; run the command again for the rest"))?;
         }
-        if let started @ 1.. = self.tickets.len() - count {
+        if let started @ 1.. = self.job_ids.len() - count {
             eprintln!("{started} not deleted, because they have started or ended in the meantime");
         }
         Ok(count as u64)
     }
 }
 
-async fn waiting_jobs(queue: &Queue) -> Result<Vec<Ticket>, LockError> {
+async fn waiting_jobs(queue: &Queue) -> Result<Vec<JobId>, LockError> {
     let start = UNIX_EPOCH + Duration::from_millis(admin::counts_and_time(queue).await?.1);
-    let (mut tickets, mut seen) = (Vec::new(), HashSet::new());
+    let (mut job_ids, mut seen) = (Vec::new(), HashSet::new());
     // Pages shift while workers run, so one pass can miss some jobs.
     loop {
-        let known = tickets.len();
+        let known = job_ids.len();
         for state in WAITING {
             let mut offset = 0;
             while let page = queue.list(state, offset, u32::MAX).await?
@@ -84,17 +84,17 @@ async fn waiting_jobs(queue: &Queue) -> Result<Vec<Ticket>, LockError> {
             {
                 offset += page.len() as u64;
                 let old = page.iter().filter(|job| job.enqueued_at() <= start);
-                tickets.extend(old.map(|job| job.ticket()).filter(|ticket| seen.insert(*ticket)));
+                job_ids.extend(old.map(|job| job.id()).filter(|job_id| seen.insert(*job_id)));
             }
         }
-        if tickets.len() == known {
-            return Ok(tickets);
+        if job_ids.len() == known {
+            return Ok(job_ids);
         }
     }
 }
 
-async fn cancel_waiting(queue: &Queue, tickets: &[Ticket]) -> Result<usize, LockError> {
-    let requests = tickets.iter().rev().map(|ticket| admin::cancel_waiting(queue, *ticket));
+async fn cancel_waiting(queue: &Queue, job_ids: &[JobId]) -> Result<usize, LockError> {
+    let requests = job_ids.iter().rev().map(|job_id| admin::cancel_waiting(queue, *job_id));
     let results = try_join_all(requests).await?;
     Ok(results.into_iter().filter(|is_cancelled| *is_cancelled).count())
 }

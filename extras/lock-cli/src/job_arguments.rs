@@ -34,7 +34,7 @@ impl JobArguments {
             return print_line("\nPass `--arguments` to see the arguments of these jobs.");
         }
         print_line("\nArguments:")?;
-        let rows = jobs.map(|job| [job.ticket().to_string(), printable(job.arguments())]);
-        Table::new(["TICKET", "ARGUMENTS"]).print(rows)
+        let rows = jobs.map(|job| [job.id().to_string(), printable(job.arguments())]);
+        Table::new(["ID", "ARGUMENTS"]).print(rows)
     }
 }

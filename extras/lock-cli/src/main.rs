@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use lock_runtime::LockError;
-use lock_runtime::jobs::Ticket;
+use lock_runtime::jobs::JobId;
 use lock_runtime::postgres::SCHEMA;
 
 use crate::job_arguments::JobArguments;
@@ -152,21 +152,21 @@ impl OperatorCommand {
 enum QueueChange {
     /// Retry a dead letter or all of them, or run the next attempt of a retrying job now
     Retry {
-        /// The ticket of the job, as `queue` shows it
+        /// The ID of the job, as `queue` shows it
         #[arg(required_unless_present = "all")]
-        ticket: Option<Ticket>,
+        id: Option<JobId>,
         /// Retry all dead letters
-        #[arg(long, conflicts_with = "ticket")]
+        #[arg(long, conflicts_with = "id")]
         all: bool,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
     /// Delete a job or a dead letter, or all waiting jobs. A running job is left alone
-    #[command(group = clap::ArgGroup::new("jobs").args(["ticket", "all"]).required(true))]
+    #[command(group = clap::ArgGroup::new("jobs").args(["id", "all"]).required(true))]
     Cancel {
-        /// The ticket of the job
-        ticket: Option<Ticket>,
+        /// The ID of the job
+        id: Option<JobId>,
         /// Delete all jobs of one namespace, except for running jobs and dead letters
         #[arg(long)]
         all: bool,

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use lock_runtime::jobs::JobState::{Dead, Due, Retrying, Running, Scheduled, Unsupported};
-use lock_runtime::jobs::{Cancellation, Job, JobState, Queue, QueueCounts, Ticket};
+use lock_runtime::jobs::{Cancellation, Job, JobId, JobState, Queue, QueueCounts};
 use lock_runtime::{Holder, LockError, admin};
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ pub(crate) struct Overview {
 impl Overview {
     pub(crate) async fn read(server: &Server, namespaces: BTreeSet<String>) -> Result<Self, CliError> {
         let mut all = Self::default();
-        let order = |job: &Job| (job.last_error().is_none(), job.enqueued_at(), job.ticket());
+        let order = |job: &Job| (job.last_error().is_none(), job.enqueued_at(), job.id());
         for name in namespaces {
             let locks = server.in_namespace(&name)?;
             let (queue, mut jobs) = (locks.queue(), BTreeMap::new());
@@ -74,7 +74,7 @@ impl Overview {
                     lease_ends.extend(job.lease_expires_at());
                     held_up = held_up.take().or_else(|| clock_problem(&job, now));
                     // A job that has changed its state meanwhile is found twice.
-                    jobs.retain(|(_, _, ticket), _| *ticket != job.ticket());
+                    jobs.retain(|(_, _, id), _| *id != job.id());
                     jobs.insert(order(&job), job);
                     if jobs.len() > MAX_LISTED as usize {
                         jobs.pop_last();
@@ -158,18 +158,18 @@ pub(crate) async fn show(server: &Server, arguments: JobArguments, as_json: bool
 }
 
 pub(crate) fn print_jobs(heading: &str, jobs: &[Unfinished], count: u64) -> io::Result<()> {
-    let titles = ["TICKET", "AGE", "STATE", "ATTEMPTS", "FUNCTION", "KEY", "LAST ERROR"];
+    let titles = ["ID", "AGE", "STATE", "ATTEMPTS", "FUNCTION", "KEY", "LAST ERROR"];
     print_section(heading, titles, jobs.iter().map(Unfinished::row).collect(), count)
 }
 
 pub(crate) fn print_scheduled<'a>(jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
-    let titles = ["TICKET", "DUE AT", "DUE IN", "FUNCTION", "KEY"];
+    let titles = ["ID", "DUE AT", "DUE IN", "FUNCTION", "KEY"];
     let rows = jobs.map(scheduled_row).collect();
     print_section("Scheduled jobs, the next one first", titles, rows, count)
 }
 
 pub(crate) fn print_dead_letters<'a>(jobs: impl Iterator<Item = &'a Job>, count: u64) -> io::Result<()> {
-    let titles = ["TICKET", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"];
+    let titles = ["ID", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"];
     let rows = jobs.map(dead_letter_row).collect();
     print_section("Dead letters, the latest first", titles, rows, count)
 }
@@ -201,17 +201,15 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
         queues.insert(name, queue);
     }
     match change {
-        QueueChange::Retry {
-            ticket: Some(ticket), ..
-        } => {
-            let retry = async |_: &str, queue: &Queue| queue.retry(ticket).await.map(u64::from);
+        QueueChange::Retry { id: Some(id), .. } => {
+            let retry = async |_: &str, queue: &Queue| queue.retry(id).await.map(u64::from);
             let exit = change_each(&queues, "retried", as_json, retry).await?;
             if exit == Exit::NothingDone {
-                eprintln!("{}", why_not_retried(server, &queues, ticket).await?);
+                eprintln!("{}", why_not_retried(server, &queues, id).await?);
             }
             Ok(exit)
         }
-        QueueChange::Retry { ticket: None, yes, .. } => {
+        QueueChange::Retry { id: None, yes, .. } => {
             let question = "Run all of them again?";
             let Some(times) = confirm_sweep(server, &queues, "retry the dead letters", question, yes).await? else {
                 return Ok(Exit::NothingDone);
@@ -221,20 +219,15 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
             if exit == Exit::NothingDone {
                 eprintln!(
                     "there are no dead letters {server}; to run the next attempt of a retrying job now, write \
-                     `queue retry TICKET`"
+                     `queue retry ID`"
                 );
             }
             Ok(exit)
         }
-        QueueChange::Cancel {
-            ticket: Some(ticket), ..
-        } => {
-            change_each(&queues, "deleted", as_json, async |_, queue| {
-                cancel(queue, ticket).await
-            })
-            .await
+        QueueChange::Cancel { id: Some(id), .. } => {
+            change_each(&queues, "deleted", as_json, async |_, queue| cancel(queue, id).await).await
         }
-        QueueChange::Cancel { ticket: None, yes, .. } => {
+        QueueChange::Cancel { id: None, yes, .. } => {
             let backlog = Backlog::find(&queues).await?;
             if let Some(backlog) = &backlog
                 && !yes
@@ -287,25 +280,21 @@ async fn change_each(
     Ok(if count == 0 { Exit::NothingDone } else { Exit::Success })
 }
 
-async fn cancel(queue: &Queue, ticket: Ticket) -> Result<u64, LockError> {
+async fn cancel(queue: &Queue, id: JobId) -> Result<u64, LockError> {
     // `cancel` also reports success for a job that was cancelled a few minutes ago.
-    if queue.get(ticket).await?.is_none() {
+    if queue.get(id).await?.is_none() {
         return Ok(0);
     }
-    let result = queue.cancel(ticket).await?;
+    let result = queue.cancel(id).await?;
     if result == Cancellation::Running {
         eprintln!("cannot cancel a running job; try again when its current attempt has ended");
     }
     Ok(u64::from(result == Cancellation::Cancelled))
 }
 
-async fn why_not_retried(
-    server: &Server,
-    queues: &BTreeMap<String, Queue>,
-    ticket: Ticket,
-) -> Result<String, LockError> {
+async fn why_not_retried(server: &Server, queues: &BTreeMap<String, Queue>, id: JobId) -> Result<String, LockError> {
     for queue in queues.values() {
-        let Some(job) = queue.get(ticket).await? else {
+        let Some(job) = queue.get(id).await? else {
             continue;
         };
         let reason = match job.state() {
@@ -389,10 +378,10 @@ fn problem(counts: &QueueCounts, lease_ends: &[SystemTime]) -> Option<String> {
 
 fn clock_problem(job: &Job, now: u64) -> Option<String> {
     let ahead = duration(admin::time_ahead(job, now)?);
-    let ticket = job.ticket();
+    let id = job.id();
     let cure = match job.state() {
-        Scheduled => format!("cancel the job {ticket}, and enqueue it again"),
-        _ => format!("to run it now, write `distributed-lock queue retry {ticket}`"),
+        Scheduled => format!("cancel the job {id}, and enqueue it again"),
+        _ => format!("to run it now, write `distributed-lock queue retry {id}`"),
     };
     Some(format!(
         "a job is held up for {ahead} by a time in the future, because the server's clock was ahead; {cure}"
@@ -415,14 +404,14 @@ fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 8] {
 /// The job for which all other jobs of its key wait.
 #[derive(Clone, Copy)]
 pub(crate) struct FirstJob {
-    ticket: Ticket,
+    id: JobId,
     is_failing: bool,
 }
 
 impl FirstJob {
     pub(crate) fn new(job: &Job) -> Self {
         Self {
-            ticket: job.ticket(),
+            id: job.id(),
             is_failing: job.last_error().is_some(),
         }
     }
@@ -443,17 +432,17 @@ impl Unfinished {
         Self {
             namespace: namespace.to_owned(),
             waits_for: other.map(owner_and_others),
-            behind: first.filter(|first| first.ticket != job.ticket() && job.state() != Running),
+            behind: first.filter(|first| first.id != job.id() && job.state() != Running),
             job,
         }
     }
 
     pub(crate) fn json(&self) -> Value {
         let job = &self.job;
-        let behind = |first: FirstJob| json!({"ticket": first.ticket.to_string(), "is_failing": first.is_failing});
+        let behind = |first: FirstJob| json!({"id": first.id.to_string(), "is_failing": first.is_failing});
         json!({
             "namespace": self.namespace,
-            "ticket": job.ticket().to_string(),
+            "id": job.id().to_string(),
             "state": job.state().name(),
             "function": job.function(),
             "key": job.key().as_str(),
@@ -479,7 +468,7 @@ impl Unfinished {
             _ => name.to_owned(),
         };
         [
-            job.ticket().to_string(),
+            job.id().to_string(),
             duration(age(job.enqueued_at())),
             state,
             format!("{}/{}", job.attempts_made(), job.max_attempts()),
@@ -498,7 +487,7 @@ pub(crate) fn scheduled_json(namespace: &str, job: &Job) -> Value {
 fn scheduled_row(job: &Job) -> [String; 5] {
     let due = job.next_attempt_at().unwrap_or(job.enqueued_at());
     [
-        job.ticket().to_string(),
+        job.id().to_string(),
         date(due),
         duration(time_until(due)),
         printable(job.function().unwrap_or("?")),
@@ -509,7 +498,7 @@ fn scheduled_row(job: &Job) -> [String; 5] {
 pub(crate) fn dead_letter_json(namespace: &str, job: &Job) -> Value {
     json!({
         "namespace": namespace,
-        "ticket": job.ticket().to_string(),
+        "id": job.id().to_string(),
         "state": job.state().name(),
         "dead_seconds": dead_for(job).as_secs(),
         "function": job.function(),
@@ -522,7 +511,7 @@ pub(crate) fn dead_letter_json(namespace: &str, job: &Job) -> Value {
 
 fn dead_letter_row(job: &Job) -> [String; 6] {
     [
-        job.ticket().to_string(),
+        job.id().to_string(),
         duration(dead_for(job)),
         printable(job.function().unwrap_or("?")),
         printable(job.key().as_str()),

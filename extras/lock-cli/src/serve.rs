@@ -23,7 +23,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use lock_runtime::jobs::Ticket;
+use lock_runtime::jobs::JobId;
 use lock_runtime::{Key, LockError, LockManager, admin};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -246,11 +246,11 @@ async fn release(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Res
 
 async fn retry(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Result<Response, Refusal> {
     let queue = site.change(shown["namespace"].as_str().unwrap_or_default())?.queue();
-    let Ok(ticket) = shown["ticket"].as_str().unwrap_or_default().parse::<Ticket>() else {
-        let invalid = "the field `ticket` is not a valid job ticket\n";
+    let Ok(job_id) = shown["id"].as_str().unwrap_or_default().parse::<JobId>() else {
+        let invalid = "the field `id` is not a valid job ID\n";
         return Err((StatusCode::BAD_REQUEST, invalid.to_owned()));
     };
-    let retried = queue.retry(ticket).await.map_err(failed)?;
+    let retried = queue.retry(job_id).await.map_err(failed)?;
     if retried {
         admin::announce(&queue, "1 retried").await.map_err(failed)?;
     }

@@ -11,7 +11,7 @@ use super::declare::return_type::QueueReturns;
 use super::declare::run::{JobRun, RunReport};
 use super::enqueue::captured_call::{self, CapturedCall};
 use super::enqueue::request::{after_conflict, no_unfinished_jobs};
-use super::ticket::Ticket;
+use super::id::JobId;
 use crate::backend::BoxFuture;
 use crate::call::annotated::{BodyOutput, Call};
 use crate::call::attribute::{Attribute, NoBody, out_of_order};
@@ -32,8 +32,8 @@ pub struct JobCall {
     function: &'static Function,
     /// `Some` if a worker makes this call.
     job: Option<JobRun>,
-    /// `Some` if the function returns this ticket instead of running its body.
-    ticket: Option<Ticket>,
+    /// `Some` if the function returns this ID instead of running its body.
+    job_id: Option<JobId>,
 }
 
 impl JobCall {
@@ -44,7 +44,7 @@ impl JobCall {
             inner: Call::new(),
             function,
             job: JobRun::starting(function.path),
-            ticket: None,
+            job_id: None,
         }
     }
 
@@ -83,7 +83,7 @@ impl JobCall {
             Err(report) => {
                 job.set_report(report);
                 // The worker ignores this output.
-                self.ticket = Some(job.runner().ticket());
+                self.job_id = Some(job.runner().id());
                 Err(Box::new(NoBody::JobReturned))
             }
         }
@@ -109,12 +109,12 @@ impl JobCall {
         Box::pin(async move {
             if let Some(collector) = captured_call::collector() {
                 collector.lock().push(call);
-                // Nobody reads this ticket.
-                self.ticket = Some(Ticket::random());
+                // Nobody reads this ID.
+                self.job_id = Some(JobId::random());
                 return;
             }
             match after_conflict(call).await {
-                Ok(ticket) => self.ticket = Some(ticket),
+                Ok(job_id) => self.job_id = Some(job_id),
                 Err(error) => self.inner.reject(error),
             }
         })
@@ -149,14 +149,14 @@ impl JobCall {
     pub fn output<R>(&mut self, output: BodyOutput<R>, returns: QueueReturns<R>) -> R {
         match output {
             Some(output) => *output,
-            None => self.ticket_or_error().map_or_else(returns.refused, returns.queued),
+            None => self.id_or_error().map_or_else(returns.refused, returns.queued),
         }
     }
 
     /// Returns the outcome of a call whose body has no output.
-    fn ticket_or_error(&mut self) -> Result<Ticket, LockError> {
-        if let Some(ticket) = self.ticket {
-            return Ok(ticket);
+    fn id_or_error(&mut self) -> Result<JobId, LockError> {
+        if let Some(job_id) = self.job_id {
+            return Ok(job_id);
         }
         if let (Some(job), Some(reason)) = (&self.job, self.inner.lost_reason()) {
             job.set_report(RunReport::Lost(reason));

@@ -8,9 +8,9 @@ mod client;
 mod declare;
 mod enqueue;
 mod failure_reason;
+mod id;
 mod inspect;
 mod operation;
-mod ticket;
 mod waiting_slots;
 mod worker;
 
@@ -22,9 +22,9 @@ pub use self::enqueue::future::Enqueue;
 #[cfg(feature = "postgres")]
 pub use self::enqueue::prepared_job::{IntoJob, PreparedJob};
 pub use self::failure_reason::FailureReason;
+pub use self::id::{InvalidJobId, JobId};
 pub use self::inspect::job::{Job, JobOutcome};
 pub use self::inspect::queue::Queue;
-pub use self::ticket::{InvalidTicket, Ticket};
 pub use self::worker::Worker;
 pub use self::worker::report::{Failure, Report};
 pub use crate::backend::jobs::{Cancellation, JobState, QueueCounts};

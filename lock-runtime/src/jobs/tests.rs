@@ -69,9 +69,9 @@ async fn calls_on_held_lock_run_later_in_order() {
     assert_eq!(ship(&locks, &log, 0).await.unwrap(), Outcome::Done(()));
 
     let guard = locks.lock("order").acquire().await.unwrap();
-    let mut tickets = Vec::new();
+    let mut job_ids = Vec::new();
     for number in [1, 2, 13, 3] {
-        tickets.push(ship(&locks, &log, number).await.unwrap().ticket().unwrap());
+        job_ids.push(ship(&locks, &log, number).await.unwrap().id().unwrap());
     }
     let queue = locks.queue();
     assert_eq!(queue.counts().await.unwrap().due, 4);
@@ -79,11 +79,11 @@ async fn calls_on_held_lock_run_later_in_order() {
     let (stop, stopped) = oneshot::channel::<()>();
     let worker = tokio::spawn(locks.worker().state(log.clone()).concurrency(2).run_until(stopped));
     guard.release().await.unwrap();
-    assert_eq!(queue.wait(tickets[3]).await.unwrap(), JobOutcome::Done);
+    assert_eq!(queue.wait(job_ids[3]).await.unwrap(), JobOutcome::Done);
     // The job that panics gets three attempts, and no later job overtakes it.
     assert_eq!(*log.0.lock().unwrap(), [0, 1, 2, 13, 13, 13, 3]);
     assert_eq!(
-        queue.wait(tickets[2]).await.unwrap(),
+        queue.wait(job_ids[2]).await.unwrap(),
         JobOutcome::Dead {
             cause: FailureReason::Panicked,
             error: "thirteen".to_owned()
@@ -100,14 +100,14 @@ async fn worker_does_not_busy_poll_held_lock() {
     let locks = LockManager::in_memory();
     let log = Log::default();
     let _guard = locks.lock("order").acquire().await.unwrap();
-    let ticket = ship(&locks, &log, 1).await.unwrap().ticket().unwrap();
+    let job_id = ship(&locks, &log, 1).await.unwrap().id().unwrap();
     let stop = std::future::poll_fn(|_| {
         POLLS.fetch_add(1, Ordering::Relaxed);
         std::task::Poll::<()>::Pending
     });
     let worker = tokio::spawn(locks.worker().state(log.clone()).run_until(stop));
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let job = locks.queue().get(ticket).await.unwrap().unwrap();
+    let job = locks.queue().get(job_id).await.unwrap().unwrap();
     assert_eq!(job.last_error(), None);
     assert_eq!((job.attempts_made(), job.max_attempts()), (0, 3));
     assert!(log.0.lock().unwrap().is_empty());

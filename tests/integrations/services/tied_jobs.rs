@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use accounts::Error;
-use lock_runtime::jobs::{IntoJob, JobOutcome, JobState, PreparedJob, Ticket};
+use lock_runtime::jobs::{IntoJob, JobOutcome, JobState, PreparedJob, JobId};
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::within;
@@ -42,17 +42,17 @@ async fn audit(#[state] locks: &LockManager) -> Result<(), Error> {
 
 /// Commits even if the job is refused, so that a test sees whatever `enqueue` has written.
 #[distributed_lock(key = "order", manager = tenant.locks)]
-async fn commit_job(tenant: &Tenant, job: impl IntoJob) -> Result<sqlx::Result<Ticket>, Error> {
+async fn commit_job(tenant: &Tenant, job: impl IntoJob) -> Result<sqlx::Result<JobId>, Error> {
     let mut tx = TiedTransaction::begin(&tenant.pool).await?;
-    let ticket = tx.enqueue(job).await;
+    let job_id = tx.enqueue(job).await;
     tx.commit().await?;
-    Ok(ticket)
+    Ok(job_id)
 }
 
 /// Runs a worker until the job is done. Returns when it has sent a mail, if it has.
-async fn run_job(locks: &LockManager, ticket: Ticket) -> Option<SystemTime> {
+async fn run_job(locks: &LockManager, job_id: JobId) -> Option<SystemTime> {
     let sent_at = Arc::new(SentAt::new());
-    let done = async { assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done) };
+    let done = async { assert_eq!(locks.queue().wait(job_id).await.unwrap(), JobOutcome::Done) };
     let worker = locks.worker().state(Arc::clone(&sent_at)).state(locks.clone());
     within(SOON, "the job", worker.run_until(done)).await.unwrap();
     sent_at.get().copied()
@@ -62,9 +62,9 @@ async fn run_job(locks: &LockManager, ticket: Ticket) -> Option<SystemTime> {
 async fn job_runs_in_namespace_of_locked_body() {
     let bank = Bank::open().await;
     let (tenant, _guard) = (Tenant::of(&bank).await, bank.locks.set_default());
-    let ticket = commit_job(&tenant, send_mail(&SentAt::new())).await.unwrap().unwrap();
-    assert!(bank.locks.queue().get(ticket).await.unwrap().is_none());
-    assert!(run_job(&tenant.locks, ticket).await.is_some());
+    let job_id = commit_job(&tenant, send_mail(&SentAt::new())).await.unwrap().unwrap();
+    assert!(bank.locks.queue().get(job_id).await.unwrap().is_none());
+    assert!(run_job(&tenant.locks, job_id).await.is_some());
 }
 
 #[tokio::test]
@@ -82,8 +82,8 @@ async fn job_that_names_its_manager_runs_in_that_namespace() {
     let bank = Bank::open().await;
     let tenant = Tenant::of(&bank).await;
     let prepared = commit_job(&tenant, PreparedJob::new(audit(&bank.locks)).unwrap()).await;
-    for ticket in [prepared, commit_job(&tenant, audit(&bank.locks)).await] {
-        run_job(&bank.locks, ticket.unwrap().unwrap()).await;
+    for job_id in [prepared, commit_job(&tenant, audit(&bank.locks)).await] {
+        run_job(&bank.locks, job_id.unwrap().unwrap()).await;
     }
 }
 
@@ -103,8 +103,8 @@ async fn delayed_job_is_scheduled_until_its_time() {
     };
     let (soon, later) = bank.locks.lock("order").run(body).await.unwrap().unwrap();
     assert!(run_job(&bank.locks, soon).await.unwrap() >= began + DELAY);
-    for ticket in later {
-        let job = bank.locks.queue().get(ticket).await.unwrap().unwrap();
+    for job_id in later {
+        let job = bank.locks.queue().get(job_id).await.unwrap().unwrap();
         assert_eq!(job.state(), JobState::Scheduled);
     }
 }
@@ -114,9 +114,9 @@ async fn job_of_stack_goes_to_top_tied_lease() {
     #[distributed_lock(key = "local", manager = LockManager::in_memory())]
     #[distributed_lock(key = "order", manager = bank.locks)]
     #[distributed_lock(key = "limit", manager = limits)]
-    async fn place(bank: &Bank, limits: &LockManager) -> Result<[Ticket; 3], Error> {
+    async fn place(bank: &Bank, limits: &LockManager) -> Result<[JobId; 3], Error> {
         let (mut tx, unused) = (TiedTransaction::begin(&bank.pool).await?, SentAt::new());
-        let tickets = [
+        let job_ids = [
             tx.enqueue(send_mail(&unused)).await?,
             tx.enqueue(PreparedJob::new(send_mail(&unused))?).await?,
             limits
@@ -125,12 +125,12 @@ async fn job_of_stack_goes_to_top_tied_lease() {
                 .await??,
         ];
         tx.commit().await?;
-        Ok(tickets)
+        Ok(job_ids)
     }
     let bank = Bank::open().await;
     for limits in [Tenant::of(&bank).await.locks, LockManager::in_memory()] {
-        for ticket in place(&bank, &limits).await.unwrap() {
-            assert!(bank.locks.queue().get(ticket).await.unwrap().is_some());
+        for job_id in place(&bank, &limits).await.unwrap() {
+            assert!(bank.locks.queue().get(job_id).await.unwrap().is_some());
         }
     }
 }

@@ -198,10 +198,10 @@ async fn is_idle(replica: &Replica) -> bool {
 }
 
 async fn check_jobs(replica: &Replica) {
-    let tickets: Vec<_> = replica.history().calls.iter().map(|call| call.ticket).collect();
-    for (call, ticket) in tickets.into_iter().enumerate() {
-        let Some(ticket) = ticket else { continue };
-        let outcome = when_available(async || replica.own.queue().wait(ticket).await).await;
+    let job_ids: Vec<_> = replica.history().calls.iter().map(|call| call.job_id).collect();
+    for (call, job_id) in job_ids.into_iter().enumerate() {
+        let Some(job_id) = job_id else { continue };
+        let outcome = when_available(async || replica.own.queue().wait(job_id).await).await;
         replica.history().note(format!("the job of call {call} is {outcome:?}"));
         replica.history().job_ends(call, &outcome);
     }

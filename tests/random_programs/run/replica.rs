@@ -169,7 +169,7 @@ impl Replica {
             began: Instant::now(),
             caller_left: None,
             has_timed_out: false,
-            ticket: None,
+            job_id: None,
             outcome: Outcome::NotReturned,
         });
         id
@@ -181,8 +181,8 @@ impl Replica {
         let [a, b] = node.keys;
         let mut call = (node.function.call)(&self, Arguments { id, a, b });
         let result = if node.is_enqueued {
-            let ticket = self.own.queue().enqueue(call).await;
-            ticket.map(Reply::Queued).map_err(Error::from)
+            let job_id = self.own.queue().enqueue(call).await;
+            job_id.map(Reply::Queued).map_err(Error::from)
         } else {
             poll_fn(|context| {
                 self.history().call_is_polled(id);
@@ -194,8 +194,8 @@ impl Replica {
         let shown = result.as_ref().map_err(Error::to_string);
         history.note(format!("call {id} returns {shown:?}"));
         history.call_returns(id, &result);
-        if let Ok(Reply::Queued(ticket)) = result {
-            history.calls[id].ticket = Some(ticket);
+        if let Ok(Reply::Queued(job_id)) = result {
+            history.calls[id].job_id = Some(job_id);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::jobs::{Outcome, Queued, Ticket};
+use lock_runtime::jobs::{JobId, Outcome, Queued};
 use lock_runtime::{DefaultGuard, Key, LockError, LockManager, Skipped, distributed_lock, key};
 use tokio::time::sleep;
 
@@ -264,7 +264,7 @@ impl Skipped for Reply {
 }
 
 impl Queued for Reply {
-    fn queued(_: Ticket) -> Self {
+    fn queued(_: JobId) -> Self {
         Self::Queued
     }
 }

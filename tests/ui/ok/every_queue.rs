@@ -1,6 +1,6 @@
 //! Functions with `on_conflict = "queue"`, in every form.
 
-use lock_runtime::jobs::{Outcome, Queued, Ticket};
+use lock_runtime::jobs::{JobId, Outcome, Queued};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -78,12 +78,12 @@ async fn undo(db: &Db, note: String, _reason: &lock_runtime::LostReason) -> Resu
 
 enum Accepted {
     Shipped,
-    Later(Ticket),
+    Later(JobId),
 }
 
 impl Queued for Accepted {
-    fn queued(ticket: Ticket) -> Self {
-        Accepted::Later(ticket)
+    fn queued(job_id: JobId) -> Self {
+        Accepted::Later(job_id)
     }
 }
 
@@ -203,7 +203,7 @@ fn main() {
     is_send(&an_argument_that_is_not_sync(Counter(std::cell::Cell::new(0))));
     is_send(&made(&db, 1, String::new()));
     is_send(&in_a_body());
-    if let Accepted::Later(ticket) = Accepted::Shipped {
-        let _ = ticket;
+    if let Accepted::Later(job_id) = Accepted::Shipped {
+        let _ = job_id;
     }
 }

@@ -55,11 +55,11 @@ async fn job_with_time_in_future_is_a_problem_until_retried(backend: Backend) {
     let new = queue.enqueue(invoice(false)).await.unwrap();
     assert!(!run(&url, &["queue"]).output.contains("Problem"));
     server.set_clock_back(DAY);
-    for ticket in [new, failed] {
+    for job_id in [new, failed] {
         let problem = run(&url, &["queue"]).line("in the future");
-        assert!(problem.contains(&format!("queue retry {ticket}")), "{problem}");
-        assert_eq!(run(&url, &["queue", "retry", &ticket.to_string()]).code, 0);
-        assert_eq!(queue.get(ticket).await.unwrap().unwrap().state(), JobState::Due);
+        assert!(problem.contains(&format!("queue retry {job_id}")), "{problem}");
+        assert_eq!(run(&url, &["queue", "retry", &job_id.to_string()]).code, 0);
+        assert_eq!(queue.get(job_id).await.unwrap().unwrap().state(), JobState::Due);
     }
     assert!(!run(&url, &["queue"]).output.contains("Problem"));
     assert_eq!(locks.worker().run_until_idle().await.unwrap().done(), 1);

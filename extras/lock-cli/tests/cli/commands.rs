@@ -461,23 +461,23 @@ async fn watch_redraws_oldest_locks_in_a_terminal() {
 async fn queue_command_shows_retries_cancels_and_purges_dead_letters() {
     let server = RedisServer::start();
     let (url, locks) = (server.url(), LockManager::connect(server.url()).await.unwrap());
-    let tickets = [
+    let job_ids = [
         dead_letter(&locks, 1).await,
         dead_letter(&locks, 2).await,
         dead_letter(&locks, 3).await,
     ];
     let shown = run(&url, &["queue"]);
     assert_eq!(shown.line("lock:"), "lock: 0 - 0 0 0 3 0");
-    let letter = shown.line(&tickets[0].to_string());
+    let letter = shown.line(&job_ids[0].to_string());
     assert!(
         letter.contains("support::send_mail mail:1 failed the mail server refuses 1"),
         "{letter}"
     );
 
-    let ticket = tickets[0].to_string();
+    let job_id = job_ids[0].to_string();
     for (arguments, codes, dead) in [
-        (&["queue", "retry", &ticket][..], [0, 1], 2),
-        (&["queue", "cancel", &tickets[1].to_string()], [0, 1], 1),
+        (&["queue", "retry", &job_id][..], [0, 1], 2),
+        (&["queue", "cancel", &job_ids[1].to_string()], [0, 1], 1),
         (&["queue", "purge", "--older-than", "1h", "--yes"], [1, 1], 1),
         (&["queue", "purge"], [2, 2], 1),
         (&["queue", "purge", "--yes"], [0, 1], 0),
@@ -495,7 +495,7 @@ async fn retry_all_asks_and_retries_only_what_the_operator_has_seen() {
     let (server, database) = (RedisServer::start(), TestDatabase::new());
     for url in [server.url(), database.url()] {
         let locks = LockManager::connect(&url).await.unwrap();
-        let state = async |ticket| locks.queue().get(ticket).await.unwrap().unwrap().state().name();
+        let state = async |job_id| locks.queue().get(job_id).await.unwrap().unwrap().state().name();
         let without_any = run(&url, &["queue", "retry", "--all", "--yes"]);
         assert!(without_any.errors.contains("no dead letters"), "{without_any:?}");
         let old = dead_letter(&locks, 1).await;
@@ -510,11 +510,11 @@ async fn retry_all_asks_and_retries_only_what_the_operator_has_seen() {
         let new = dead_letter(&locks, 2).await;
         assert_eq!(prompt.answer("y"), 0);
         assert_eq!([state(old).await, state(new).await], ["due", "dead"]);
-        for (ticket, reason) in [
+        for (job_id, reason) in [
             (&*old.to_string(), "due already"),
             ("3f0e3c4e-8f6b-4d0e-9d4e-5a4c1c1d2b3a", "no such job"),
         ] {
-            let output = run(&url, &["queue", "retry", ticket]);
+            let output = run(&url, &["queue", "retry", job_id]);
             assert!(output.code == 1 && output.errors.contains(reason), "{output:?}");
         }
     }
@@ -585,13 +585,13 @@ async fn cancel_all_keeps_job_that_dies_before_its_request_arrives() {
     for backend in [Backend::Redis, Backend::Postgres] {
         let server = backend.start();
         let locks = LockManager::connect(&server.url()).await.unwrap();
-        let ticket = locks.queue().enqueue(send_mail(&locks, 1)).await.unwrap();
+        let job_id = locks.queue().enqueue(send_mail(&locks, 1)).await.unwrap();
         let proxy = Proxy::to(&*server);
         let prompt = Prompt::start(&proxy.url(), "queue cancel --all");
         proxy.freeze_before_the(1, "cancel");
         let answered = tokio::task::spawn_blocking(|| prompt.answer("y"));
         eventually("the request is on its way", TIMEOUT, async || proxy.is_frozen()).await;
-        work_until_dead(&locks, ticket).await;
+        work_until_dead(&locks, job_id).await;
         proxy.thaw();
         assert_ne!(answered.await.unwrap(), 0);
         assert_eq!(locks.queue().counts().await.unwrap().dead, 1);
@@ -642,13 +642,13 @@ async fn worker_logs_which_operator_retried_a_job() {
     let traces = Traces::of_process();
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
-    let ticket = dead_letter(&locks, 1).await;
+    let job_id = dead_letter(&locks, 1).await;
     let (_stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     eventually_blocking("a worker has logged it", TIMEOUT, || {
         // Repeat the command, because the worker misses notifications until it has subscribed.
-        run(&server.url(), &["queue", "retry", &ticket.to_string()]);
+        run(&server.url(), &["queue", "retry", &job_id.to_string()]);
         let change = format!("alice@{host}: 1 retried");
         !traces.events(|event| event.fields.say(&change)).is_empty()
     });

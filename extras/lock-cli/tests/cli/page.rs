@@ -102,7 +102,7 @@ async fn read_only_page_shows_waiters_and_jobs_without_buttons() {
     until_gone(page, "<b>job</b>").await;
 
     for (path, body) in [
-        ("/retry", r#"{"namespace":"lock:","ticket":"x"}"#),
+        ("/retry", r#"{"namespace":"lock:","id":"x"}"#),
         ("/release", r#"{"namespace":"lock:","key":"job"}"#),
     ] {
         let (status, answer) = post(&served, path, "content-type: application/json\r\n", body);
@@ -114,8 +114,8 @@ async fn read_only_page_shows_waiters_and_jobs_without_buttons() {
 async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
-    let ticket = locks.queue().enqueue(remind(&locks, 7)).await.unwrap();
-    fail_once(&locks, ticket).await;
+    let job_id = locks.queue().enqueue(remind(&locks, 7)).await.unwrap();
+    fail_once(&locks, job_id).await;
     let mut guards = Vec::new();
     for id in 1_000..2_000 {
         guards.push(locks.lock(format!("mail:{id}")).acquire().await.unwrap());
@@ -152,7 +152,7 @@ async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn page_shows_ticket_of_each_job_and_why_it_waits() {
+async fn page_shows_id_of_each_job_and_why_it_waits() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     let dead = dead_letter(&locks, 7).await;
@@ -166,14 +166,14 @@ async fn page_shows_ticket_of_each_job_and_why_it_waits() {
     until_in(page, "problems", "1 dead letter in").await;
     let input = page.find(Locator::Id("key")).await.unwrap();
     input.send_keys("mail:7\n").await.unwrap();
-    for (list, ticket, what) in [
+    for (list, job_id, what) in [
         ("dead", dead, "dead for "),
         ("problems", failing, "enqueued "),
         ("jobs", behind, "behind a failing job"),
         ("later", later, "2096"),
     ] {
         for id in [list, "found"] {
-            until_in(page, id, &format!("Ticket {ticket}")).await;
+            until_in(page, id, &format!("ID {job_id}")).await;
             until_in(page, id, what).await;
         }
     }

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::try_join_all;
-use lock_runtime::jobs::{Outcome, Ticket};
+use lock_runtime::jobs::{JobId, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_test_postgres::TestDatabase;
 use lock_tests::{
@@ -26,31 +26,31 @@ pub(crate) async fn remind(#[state] locks: &LockManager, id: u32) -> Result<Outc
     Err(format!("the mailbox {id} is full").into())
 }
 
-pub(crate) async fn enqueue(locks: &LockManager, id: u32) -> Ticket {
+pub(crate) async fn enqueue(locks: &LockManager, id: u32) -> JobId {
     locks.queue().enqueue(remind(locks, id)).await.unwrap()
 }
 
 /// Enqueues a job that fails once, and then blocks later jobs for its key for an hour.
-async fn failing_job(locks: &LockManager, id: u32) -> Ticket {
+async fn failing_job(locks: &LockManager, id: u32) -> JobId {
     let guard = locks.lock(format!("mail:{id}")).acquire().await.unwrap();
-    let ticket = enqueue(locks, id).await;
+    let job_id = enqueue(locks, id).await;
     guard.release().await.unwrap();
-    fail_once(locks, ticket).await;
-    ticket
+    fail_once(locks, job_id).await;
+    job_id
 }
 
 /// Enqueues a job that is due at 2096-10-02T07:06:40Z.
-pub(crate) async fn scheduled_job(locks: &LockManager, id: u32) -> Ticket {
+pub(crate) async fn scheduled_job(locks: &LockManager, id: u32) -> JobId {
     let time = UNIX_EPOCH + Duration::from_secs(4_000_000_000);
     locks.queue().enqueue(remind(locks, id)).at(time).await.unwrap()
 }
 
 /// Runs a worker until the job's first attempt has failed.
-pub(crate) async fn fail_once(locks: &LockManager, ticket: Ticket) {
+pub(crate) async fn fail_once(locks: &LockManager, job_id: JobId) {
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     eventually("the first attempt has failed", TIMEOUT, async || {
-        locks.queue().get(ticket).await.unwrap().unwrap().attempts_made() == 1
+        locks.queue().get(job_id).await.unwrap().unwrap().attempts_made() == 1
     })
     .await;
     drop(stop);
@@ -140,26 +140,23 @@ async fn check_unfinished_jobs(fixture: &Fixture) {
     let object = shown(url, "mail:7");
     let job = &object["jobs"][0];
     assert_eq!(
-        json!([job["ticket"], job["state"], job["attempts_made"], job["error"]]),
+        json!([job["id"], job["state"], job["attempts_made"], job["error"]]),
         json!([first, "retrying", 1, "the mailbox 7 is full"])
     );
-    assert_eq!(object["jobs"][1]["ticket"], second);
-    assert_eq!(
-        object["jobs"][1]["behind"],
-        json!({"ticket": first, "is_failing": true})
-    );
+    assert_eq!(object["jobs"][1]["id"], second);
+    assert_eq!(object["jobs"][1]["behind"], json!({"id": first, "is_failing": true}));
     assert_eq!(object["job_count"], 2);
-    assert_eq!(object["dead_letters"][0]["ticket"], dead);
+    assert_eq!(object["dead_letters"][0]["id"], dead);
     let listed = run(url, &["queue", "--json"]);
     assert_eq!(&serde_json::from_str::<Value>(&listed.line(&first)).unwrap(), job);
 }
 
 async fn check_scheduled_job(fixture: &Fixture) {
     let url = fixture.url();
-    let ticket = scheduled_job(fixture.manager(), 9).await.to_string();
+    let job_id = scheduled_job(fixture.manager(), 9).await.to_string();
     for arguments in [&["show", "mail:9"][..], &["queue"]] {
-        let line = run(url, arguments).line(&ticket);
-        assert!(line.starts_with(&format!("{ticket} 2096-10-02T07:06:40Z ")), "{line}");
+        let line = run(url, arguments).line(&job_id);
+        assert!(line.starts_with(&format!("{job_id} 2096-10-02T07:06:40Z ")), "{line}");
     }
     let object = shown(url, "mail:9");
     let job = &object["scheduled_jobs"][0];
@@ -171,8 +168,8 @@ async fn check_scheduled_job(fixture: &Fixture) {
     assert_eq!(job["next_attempt_at"], "2096-10-02T07:06:40.000Z");
     let listed = run(url, &["queue", "--json"]);
     assert!(listed.output.contains(r#""scheduled":1"#), "{listed:?}");
-    assert_eq!(&serde_json::from_str::<Value>(&listed.line(&ticket)).unwrap(), job);
-    assert_eq!(run(url, &["queue", "cancel", &ticket]).code, 0);
+    assert_eq!(&serde_json::from_str::<Value>(&listed.line(&job_id)).unwrap(), job);
+    assert_eq!(run(url, &["queue", "cancel", &job_id]).code, 0);
     assert_eq!(run(url, &["show", "mail:9"]).code, 1);
 }
 
@@ -256,7 +253,7 @@ async fn show_lists_failing_job_first_in_long_queue() {
             try_join_all((0..100).map(|_| remind(locks, 7))).await.unwrap();
         }
         let object = shown(url, "mail:7");
-        assert_eq!(object["jobs"][0]["ticket"], first);
+        assert_eq!(object["jobs"][0]["id"], first);
         assert_eq!(object["job_count"], BEHIND + 1);
         assert_eq!(run(url, &["show", "mail:7"]).line("more"), "and 2081 more");
         assert_eq!(run(url, &["queue"]).line("more"), "and 2001 more");
@@ -357,7 +354,7 @@ async fn show_finds_old_dead_letter_or_reports_search_limit() {
         ))
     };
     add_copies(1_000);
-    assert_eq!(shown(url, "mail:7")["dead_letters"][0]["ticket"], old);
+    assert_eq!(shown(url, "mail:7")["dead_letters"][0]["id"], old);
     assert_eq!(run(url, &["show", "mail:8"]).line("more"), "and 981 more");
     assert_eq!(run(url, &["queue"]).line("more"), "and 902 more");
     add_copies(9_000);

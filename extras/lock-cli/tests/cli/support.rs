@@ -4,7 +4,7 @@ use std::error::Error;
 use std::process::Command;
 use std::time::Duration;
 
-use lock_runtime::jobs::{JobState, Outcome, Ticket};
+use lock_runtime::jobs::{JobId, JobState, Outcome};
 use lock_runtime::postgres::Tie;
 use lock_runtime::{Lease, LockError, LockManager, LockRequest, distributed_lock};
 use lock_tests::{RedisServer, TIMEOUT, eventually, process, spawn, within};
@@ -69,22 +69,22 @@ pub(crate) async fn send_mail(
 }
 
 /// Creates a dead letter, by enqueuing a job and letting it fail.
-pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
+pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> JobId {
     let guard = locks.lock(format!("mail:{id}")).acquire().await.unwrap();
-    let Ok(Outcome::Queued(ticket)) = send_mail(locks, id).await else {
+    let Ok(Outcome::Queued(job_id)) = send_mail(locks, id).await else {
         panic!("the lock is taken");
     };
     guard.release().await.unwrap();
-    work_until_dead(locks, ticket).await;
-    ticket
+    work_until_dead(locks, job_id).await;
+    job_id
 }
 
 /// Runs a worker until the job is a dead letter.
-pub(crate) async fn work_until_dead(locks: &LockManager, ticket: Ticket) {
+pub(crate) async fn work_until_dead(locks: &LockManager, job_id: JobId) {
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     eventually("the call is a dead letter", TIMEOUT, async || {
-        let call = locks.queue().get(ticket).await.unwrap();
+        let call = locks.queue().get(job_id).await.unwrap();
         call.is_some_and(|call| call.state() == JobState::Dead)
     })
     .await;

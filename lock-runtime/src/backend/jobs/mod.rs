@@ -444,7 +444,7 @@ pub enum Cancellation {
     Cancelled,
     /// A worker is running the job, so it was not cancelled.
     Running,
-    /// There is no job with this ticket. It may have ended already.
+    /// There is no job with this ID. It may have ended already.
     NotFound,
 }
 

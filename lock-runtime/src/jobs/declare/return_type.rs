@@ -2,23 +2,23 @@
 
 use crate::call::return_type::{CarriesLockError, Fallible, Lockable};
 use crate::error::LockError;
-use crate::jobs::ticket::Ticket;
+use crate::jobs::id::JobId;
 
 /// A return value that can represent a call that was enqueued as a job, for a worker to run later.
 ///
 /// A function with `on_conflict = "queue"` returns `Result<T, E>`, where `T` implements this trait.
-/// If somebody else holds the lock, the function returns `Ok(T::queued(ticket))`.
+/// If somebody else holds the lock, the function returns `Ok(T::queued(id))`.
 ///
 /// `()` and [`Outcome<_>`](Outcome) implement it. You can implement it for your own types.
 ///
 /// ```
-/// use lock_runtime::jobs::{Queued, Ticket};
+/// use lock_runtime::jobs::{Queued, JobId};
 ///
-/// enum Accepted { Shipped { parcels: u32 }, Later(Ticket) }
+/// enum Accepted { Shipped { parcels: u32 }, Later(JobId) }
 ///
 /// impl Queued for Accepted {
-///     fn queued(ticket: Ticket) -> Self {
-///         Accepted::Later(ticket)
+///     fn queued(id: JobId) -> Self {
+///         Accepted::Later(id)
 ///     }
 /// }
 /// ```
@@ -26,24 +26,24 @@ use crate::jobs::ticket::Ticket;
     message = "`{Self}` cannot represent a call that was enqueued to run later",
     label = "`on_conflict = \"queue\"` needs `Result<(), E>`, `Result<Outcome<T>, E>` or a `Result` whose value implements `Queued`",
     note = "write `Result<lock_runtime::jobs::Outcome<{Self}>, E>`, or implement `lock_runtime::jobs::Queued` for \
-            your type, with `fn queued(ticket: lock_runtime::jobs::Ticket) -> Self`"
+            your type, with `fn queued(id: lock_runtime::jobs::JobId) -> Self`"
 )]
 pub trait Queued {
-    /// Returns the value for a call that was enqueued under `ticket`. Its body has not run.
-    fn queued(ticket: Ticket) -> Self;
+    /// Returns the value for a call that was enqueued under `id`. Its body has not run.
+    fn queued(id: JobId) -> Self;
 }
 
 impl Queued for () {
-    fn queued(_: Ticket) -> Self {}
+    fn queued(_: JobId) -> Self {}
 }
 
 impl<T> Queued for Outcome<T> {
-    fn queued(ticket: Ticket) -> Self {
-        Self::Queued(ticket)
+    fn queued(id: JobId) -> Self {
+        Self::Queued(id)
     }
 }
 
-/// The result of a call with `on_conflict = "queue"`: the value of the body, or a ticket.
+/// The result of a call with `on_conflict = "queue"`: the value of the body, or an ID.
 ///
 /// ```
 /// use lock_runtime::{LockError, distributed_lock};
@@ -60,7 +60,7 @@ impl<T> Queued for Outcome<T> {
 /// # let _default = locks.set_default();
 /// assert_eq!(ship(7).await?.done(), Some(2));
 /// let _held = locks.lock("order:7").acquire().await?;
-/// assert!(ship(7).await?.ticket().is_some());
+/// assert!(ship(7).await?.id().is_some());
 /// # Ok(())
 /// # }
 /// ```
@@ -69,8 +69,8 @@ pub enum Outcome<T> {
     /// The lock was free, and the body returned this value.
     Done(T),
     /// Somebody else held the lock. The call was enqueued as a job, and a worker will run it. Pass
-    /// the ticket to [`Queue`](crate::jobs::Queue) to track the job.
-    Queued(Ticket),
+    /// the ID to [`Queue`](crate::jobs::Queue) to track the job.
+    Queued(JobId),
 }
 
 impl<T> Outcome<T> {
@@ -82,11 +82,11 @@ impl<T> Outcome<T> {
         }
     }
 
-    /// Returns the ticket, or `None` if the body ran.
-    pub const fn ticket(&self) -> Option<Ticket> {
+    /// Returns the ID, or `None` if the body ran.
+    pub const fn id(&self) -> Option<JobId> {
         match self {
             Self::Done(_) => None,
-            Self::Queued(ticket) => Some(*ticket),
+            Self::Queued(id) => Some(*id),
         }
     }
 }
@@ -102,7 +102,7 @@ pub trait Queueable: Fallible {
     /// Returns `Err`, with `error` converted to the function's error type.
     fn from_lock_error(error: LockError) -> Self;
     /// Returns the value for an enqueued call.
-    fn queued(ticket: Ticket) -> Self;
+    fn queued(id: JobId) -> Self;
 }
 
 impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
@@ -110,16 +110,16 @@ impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
         <Self as Lockable>::from_lock_error(error)
     }
 
-    fn queued(ticket: Ticket) -> Self {
-        Ok(T::queued(ticket))
+    fn queued(id: JobId) -> Self {
+        Ok(T::queued(id))
     }
 }
 
 /// Builds and inspects values of a queued function's return type `R`. If the body does not run, the
-/// runtime builds an `R` from a `LockError` or a ticket.
+/// runtime builds an `R` from a `LockError` or an ID.
 pub struct QueueReturns<R> {
     pub(crate) refused: fn(LockError) -> R,
-    pub(crate) queued: fn(Ticket) -> R,
+    pub(crate) queued: fn(JobId) -> R,
     pub(crate) is_success: fn(&R) -> bool,
 }
 
@@ -143,12 +143,12 @@ pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
 )]
 pub trait FallibleOrQueued: Fallible {
     /// Returns the value for an enqueued call.
-    fn queued(ticket: Ticket) -> Self;
+    fn queued(id: JobId) -> Self;
 }
 
 impl<T: Queued, E> FallibleOrQueued for Result<T, E> {
-    fn queued(ticket: Ticket) -> Self {
-        Ok(T::queued(ticket))
+    fn queued(id: JobId) -> Self {
+        Ok(T::queued(id))
     }
 }
 

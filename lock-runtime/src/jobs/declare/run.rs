@@ -19,7 +19,7 @@ use crate::call::attribute::Attribute;
 use crate::error::{LockError, LostReason};
 use crate::hold::ambient::{Ambient, Invoker};
 use crate::hold::body::Body;
-use crate::jobs::ticket::Ticket;
+use crate::jobs::id::JobId;
 use crate::sync::Mutex;
 
 /// One run of a job by a worker. All clones refer to the same run.
@@ -38,7 +38,7 @@ struct JobRunShared {
 
 /// What the job's function needs from its worker.
 pub(crate) trait Runner: Send + Sync {
-    fn ticket(&self) -> Ticket;
+    fn id(&self) -> JobId;
 
     /// Acquires the job's locks, and returns once its body may start. The key in `top` is only
     /// compared with the job's own.

@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 use super::due::Due;
 use crate::backend::BoxFuture;
 use crate::error::LockError;
-use crate::jobs::ticket::Ticket;
+use crate::jobs::id::JobId;
 
 /// The future of [`Queue::enqueue`](crate::jobs::Queue::enqueue) and `TiedTransaction::enqueue`. It
-/// stores a job, and returns its [`Ticket`].
+/// stores a job, and returns its [`JobId`].
 ///
 /// With [`delay`](Self::delay) or [`at`](Self::at), the job is
 /// [`Scheduled`](crate::jobs::JobState::Scheduled) until it is due by the server's clock. It then
@@ -43,13 +43,13 @@ pub struct Enqueue<'a, E = LockError> {
     request: Request<'a, E>,
 }
 
-type Request<'a, E> = BoxFuture<'a, Result<Ticket, E>>;
+type Request<'a, E> = BoxFuture<'a, Result<JobId, E>>;
 type Start<'a, E> = Box<dyn FnOnce(Option<Due>) -> Request<'a, E> + Send + 'a>;
 
 impl<'a, E: 'a> Enqueue<'a, E> {
     pub(crate) fn new<F>(start: impl FnOnce(Option<Due>) -> F + Send + 'a) -> Self
     where
-        F: Future<Output = Result<Ticket, E>> + Send + 'a,
+        F: Future<Output = Result<JobId, E>> + Send + 'a,
     {
         Self {
             due: None,
@@ -92,7 +92,7 @@ impl<'a, E: 'a> Enqueue<'a, E> {
 }
 
 impl<E> Future for Enqueue<'_, E> {
-    type Output = Result<Ticket, E>;
+    type Output = Result<JobId, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(start) = self.start.take() {

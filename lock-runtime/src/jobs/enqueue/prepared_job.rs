@@ -12,7 +12,7 @@ use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::hold::nesting::current;
 use crate::jobs::declare::return_type::Queued;
-use crate::jobs::ticket::Ticket;
+use crate::jobs::id::JobId;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::manager::LockManager;
@@ -65,7 +65,7 @@ impl PreparedJob {
     /// let job = PreparedJob::new(send_mail(7))?;
     /// transaction.execute(PreparedJob::SQL, &[&job.value()]).await?;
     /// transaction.commit().await?;
-    /// println!("enqueued as {}", job.ticket());
+    /// println!("enqueued as {}", job.id());
     /// # Ok(())
     /// # }
     /// ```
@@ -159,11 +159,11 @@ impl PreparedJob {
         &self.value
     }
 
-    /// Returns the ticket for looking up the job in the [`Queue`](crate::jobs::Queue) after the
+    /// Returns the ID for looking up the job in the [`Queue`](crate::jobs::Queue) after the
     /// commit.
     #[must_use]
-    pub fn ticket(&self) -> Ticket {
-        Ticket(self.job.id)
+    pub fn id(&self) -> JobId {
+        JobId(self.job.id)
     }
 }
 
@@ -181,7 +181,7 @@ fn encode(key: &Key, job: &NewJob) -> String {
 impl fmt::Debug for PreparedJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PreparedJob")
-            .field("ticket", &self.ticket())
+            .field("id", &self.id())
             .finish_non_exhaustive()
     }
 }

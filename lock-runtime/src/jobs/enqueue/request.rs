@@ -20,14 +20,14 @@ use crate::hold::nesting;
 use crate::jobs::client::JobClient;
 use crate::jobs::declare::arguments::Stored;
 use crate::jobs::declare::payload::Payload;
+use crate::jobs::id::JobId;
 use crate::jobs::operation::Operation;
-use crate::jobs::ticket::Ticket;
 use crate::key::Key;
 use crate::manager::{LockManager, Precondition};
 use crate::telemetry::redaction::shown;
 
 /// How long to keep retrying the request that withdraws a job. A job is withdrawn if its caller was
-/// cancelled or timed out before it received the ticket.
+/// cancelled or timed out before it received the ID.
 const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 
 /// Returns a check that fails with a conflict if the lock `key` has unfinished jobs. The call must
@@ -53,7 +53,7 @@ pub(crate) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
     }))
 }
 
-pub(crate) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Result<Ticket, LockError> {
+pub(crate) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Result<JobId, LockError> {
     let call = call?;
     match call.manager.clone().or_else(LockManager::current) {
         Some(manager) => enqueue(&manager, call, None).await,
@@ -61,12 +61,12 @@ pub(crate) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Res
     }
 }
 
-/// Enqueues a job, and returns its ticket once the backend has confirmed it.
+/// Enqueues a job, and returns its ID once the backend has confirmed it.
 ///
-/// The ticket is generated before the first request, so that a retry does not enqueue the job
+/// The ID is generated before the first request, so that a retry does not enqueue the job
 /// twice. If this future is dropped or the request times out, a background request withdraws the
 /// job. With `coalesce` it stays, because other calls may already rely on it.
-pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Option<Due>) -> Result<Ticket, LockError> {
+pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Option<Due>) -> Result<JobId, LockError> {
     let client = JobClient::new(manager, Some(&call.key))?;
     let function = call.function;
     let (key, mut job) = new_job(&client.context, call)?;
@@ -75,10 +75,10 @@ pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Opti
         job.due = due.into();
     }
     let operation = Operation::begin(client.clone(), Some(&key))?;
-    let ticket = Ticket(job.id);
+    let job_id = JobId(job.id);
     let mut pending = PendingEnqueue {
         client: &client,
-        ticket,
+        job_id,
         key: key.clone(),
         function: function.path,
         must_withdraw: job.digest.is_none(),
@@ -98,10 +98,10 @@ pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Opti
     };
     match reply {
         Ok(EnqueueReply::Stored) => {
-            log_stored(&key, manager.0.context.redact_keys, function.path, ticket);
-            Ok(ticket)
+            log_stored(&key, manager.0.context.redact_keys, function.path, job_id);
+            Ok(job_id)
         }
-        Ok(EnqueueReply::Coalesced(id)) => Ok(Ticket(id)),
+        Ok(EnqueueReply::Coalesced(id)) => Ok(JobId(id)),
         Ok(EnqueueReply::Full(stored)) => Err(LockError::QueueFull { key, stored }),
         Err(failure) => Err(client.error(Some(key), failure)),
     }
@@ -135,7 +135,7 @@ pub(crate) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(K
         });
     }
     let job = NewJob {
-        id: Ticket::random().0,
+        id: JobId::random().0,
         group: key.as_str().to_owned(),
         payload,
         // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would stay
@@ -152,7 +152,7 @@ pub(crate) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(K
 /// Withdraws the job if this guard is dropped before the backend has replied.
 struct PendingEnqueue<'a> {
     client: &'a JobClient,
-    ticket: Ticket,
+    job_id: JobId,
     key: Key,
     function: &'static str,
     must_withdraw: bool,
@@ -163,7 +163,7 @@ impl Drop for PendingEnqueue<'_> {
         if !self.must_withdraw {
             return;
         }
-        let Ticket(id) = self.ticket;
+        let JobId(id) = self.job_id;
         let context = Arc::clone(&self.client.context);
         let key = self.key.clone();
         let function = self.function;
@@ -173,21 +173,21 @@ impl Drop for PendingEnqueue<'_> {
             move |store, timeout| store.withdraw(id, timeout),
             move |withdrawn| {
                 if let Err(failure) = withdrawn {
-                    log_not_withdrawn(&context, &key, function, Ticket(id), &failure.reason);
+                    log_not_withdrawn(&context, &key, function, JobId(id), &failure.reason);
                 }
             },
         );
     }
 }
 
-fn log_stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
-    debug!(key = %shown(key, redact), function, %ticket, "job enqueued");
+fn log_stored(key: &Key, redact: bool, function: &str, job_id: JobId) {
+    debug!(key = %shown(key, redact), function, %job_id, "job enqueued");
 }
 
-fn log_not_withdrawn(context: &ManagerContext, key: &Key, function: &str, ticket: Ticket, reason: &str) {
+fn log_not_withdrawn(context: &ManagerContext, key: &Key, function: &str, job_id: JobId, reason: &str) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) {
         let key = shown(key, context.redact_keys);
-        warn!(function, %ticket, %key, reason, suppressed, "could not remove a job from the queue after a failed or \
+        warn!(function, %job_id, %key, reason, suppressed, "could not remove a job from the queue after a failed or \
             cancelled enqueue; the job may still run");
     }
 }

@@ -6,7 +6,7 @@ use crate::backend::jobs::{JobRecord, JobState};
 use crate::duration::system_time;
 use crate::jobs::declare::payload::Payload;
 use crate::jobs::failure_reason::FailureReason;
-use crate::jobs::ticket::Ticket;
+use crate::jobs::id::JobId;
 use crate::key::Key;
 
 /// How a job ended.
@@ -27,7 +27,7 @@ pub enum JobOutcome {
         /// The human-readable error of the last attempt.
         error: String,
     },
-    /// No job with this ticket is known: it was never enqueued, or it finished more than ten
+    /// No job with this ID is known: it was never enqueued, or it finished more than ten
     /// minutes ago.
     Unknown,
 }
@@ -38,7 +38,7 @@ pub enum JobOutcome {
 /// use lock_runtime::jobs::JobState;
 ///
 /// # async fn example(job: lock_runtime::jobs::Job) -> Result<(), Box<dyn std::error::Error>> {
-/// println!("{}: {:?} with {} for {}", job.ticket(), job.function(), job.arguments(), job.key());
+/// println!("{}: {:?} with {} for {}", job.id(), job.function(), job.arguments(), job.key());
 /// println!("{} of {} attempts made", job.attempts_made(), job.max_attempts());
 /// match job.state() {
 ///     JobState::Retrying => println!("next attempt at {:?}", job.next_attempt_at()),
@@ -71,10 +71,10 @@ impl Job {
         }
     }
 
-    /// Returns the ticket, which identifies the job.
+    /// Returns the job's ID.
     #[must_use]
-    pub fn ticket(&self) -> Ticket {
-        Ticket(self.record.id)
+    pub fn id(&self) -> JobId {
+        JobId(self.record.id)
     }
 
     /// Returns the state of the job.

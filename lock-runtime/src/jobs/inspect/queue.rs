@@ -20,8 +20,8 @@ use crate::jobs::enqueue::captured_call::capture;
 use crate::jobs::enqueue::future::Enqueue;
 use crate::jobs::enqueue::request::enqueue;
 use crate::jobs::failure_reason::FailureReason;
+use crate::jobs::id::JobId;
 use crate::jobs::operation::Operation;
-use crate::jobs::ticket::Ticket;
 use crate::jobs::waiting_slots;
 use crate::manager::LockManager;
 
@@ -56,8 +56,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// let counts = queue.counts().await?;
 /// println!("{} due, for up to {:?}", counts.due, counts.oldest_due);
 /// for dead in queue.list(JobState::Dead, 0, 10).await? {
-///     println!("{}: {}", dead.ticket(), dead.last_error().unwrap_or("no error"));
-///     queue.retry(dead.ticket()).await?;
+///     println!("{}: {}", dead.id(), dead.last_error().unwrap_or("no error"));
+///     queue.retry(dead.id()).await?;
 /// }
 /// # Ok(())
 /// # }
@@ -87,11 +87,11 @@ impl LockManager {
 
 impl Queue {
     /// Enqueues a call of a function with `on_conflict = "queue"`, even if its lock is free.
-    /// Returns the job's ticket once the server has stored the job.
+    /// Returns the job's ID once the server has stored the job.
     ///
     /// Pass the function's future directly, without `.await`. The job runs after the earlier
     /// jobs for its key. To run it later, add [`delay`](Enqueue::delay) or [`at`](Enqueue::at).
-    /// With `coalesce`, the ticket may be that of an earlier call.
+    /// With `coalesce`, the ID may be that of an earlier call.
     ///
     /// The body does not run here. **Code around the function, such as a decorator's, runs now**,
     /// also the part after the call, as if the call had succeeded. The job runs without that code.
@@ -109,8 +109,8 @@ impl Queue {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), LockError> {
     /// # let locks = lock_runtime::LockManager::in_memory();
-    /// let ticket = locks.queue().enqueue(apply(7, "paid".to_owned())).await?;
-    /// assert!(locks.queue().get(ticket).await?.is_some());
+    /// let id = locks.queue().enqueue(apply(7, "paid".to_owned())).await?;
+    /// assert!(locks.queue().get(id).await?.is_some());
     /// # Ok(())
     /// # }
     /// ```
@@ -199,11 +199,11 @@ impl Queue {
         Ok(page.await?.into_iter().map(Job::new).collect())
     }
 
-    /// Returns the job with this ticket, or `None` if it has finished or was never enqueued.
+    /// Returns the job with this ID, or `None` if it has finished or was never enqueued.
     ///
     /// ```
-    /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(job) = locks.queue().get(ticket).await? {
+    /// # async fn example(locks: lock_runtime::LockManager, id: lock_runtime::jobs::JobId) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(job) = locks.queue().get(id).await? {
     ///     println!("the job is {:?}", job.state());
     /// }
     /// # Ok(())
@@ -213,14 +213,14 @@ impl Queue {
     /// # Errors
     ///
     /// See [`Queue`].
-    pub async fn get(&self, ticket: Ticket) -> Result<Option<Job>, LockError> {
-        Ok(match self.find(ticket).await? {
+    pub async fn get(&self, id: JobId) -> Result<Option<Job>, LockError> {
+        Ok(match self.find(id).await? {
             FindReply::Job(record) => Some(Job::new(*record)),
             FindReply::Done | FindReply::Cancelled | FindReply::Nothing => None,
         })
     }
 
-    /// Waits until the job with this ticket has finished or is a dead letter.
+    /// Waits until the job with this ID has finished or is a dead letter.
     ///
     /// There is no time limit. Use `tokio::time::timeout` to set one.
     ///
@@ -228,9 +228,9 @@ impl Queue {
     /// use std::time::Duration;
     /// use lock_runtime::jobs::JobOutcome;
     ///
-    /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn example(locks: lock_runtime::LockManager, id: lock_runtime::jobs::JobId) -> Result<(), Box<dyn std::error::Error>> {
     /// let queue = locks.queue();
-    /// let outcome = tokio::time::timeout(Duration::from_secs(30), queue.wait(ticket)).await??;
+    /// let outcome = tokio::time::timeout(Duration::from_secs(30), queue.wait(id)).await??;
     /// let has_succeeded = outcome == JobOutcome::Done;
     /// # Ok(())
     /// # }
@@ -249,20 +249,20 @@ impl Queue {
     /// # Cancel safety
     ///
     /// Cancel safe. The job is not affected.
-    pub async fn wait(&self, ticket: Ticket) -> Result<JobOutcome, LockError> {
+    pub async fn wait(&self, id: JobId) -> Result<JobOutcome, LockError> {
         let client = JobClient::new(&self.manager, None)?;
         let outcome = async {
             tokio::select! {
                 biased;
-                outcome = self.until_ended(&client, ticket) => outcome,
+                outcome = self.until_ended(&client, id) => outcome,
                 never = waiting_slots::watch(&client) => match never {},
             }
         };
         unconstrained(outcome).await
     }
 
-    async fn until_ended(&self, client: &JobClient, ticket: Ticket) -> Result<JobOutcome, LockError> {
-        let channel = client.store.channel_of(ticket.0);
+    async fn until_ended(&self, client: &JobClient, id: JobId) -> Result<JobOutcome, LockError> {
+        let channel = client.store.channel_of(id.0);
         let mut subscription = client.context.backend.subscribe(SubscribeTo::Jobs(&channel));
         // Subscribe before reading the state, so that the job's end notification cannot be missed.
         // If the subscription fails, the loop still polls.
@@ -270,7 +270,7 @@ impl Queue {
         let mut interval = client.store.poll_interval().map(|it| it.min(WAIT_POLL_INTERVAL));
         let settled_by = Deadline::after(&client.background, WAIT_POLL_INTERVAL);
         loop {
-            match self.find(ticket).await? {
+            match self.find(id).await? {
                 FindReply::Job(record) if record.state == JobState::Dead => {
                     return Ok(JobOutcome::Dead {
                         cause: FailureReason::of(record.cause.as_deref().unwrap_or_default()),
@@ -306,8 +306,8 @@ impl Queue {
     /// ```
     /// use lock_runtime::jobs::Cancellation;
     ///
-    /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
-    /// if locks.queue().cancel(ticket).await? == Cancellation::Running {
+    /// # async fn example(locks: lock_runtime::LockManager, id: lock_runtime::jobs::JobId) -> Result<(), Box<dyn std::error::Error>> {
+    /// if locks.queue().cancel(id).await? == Cancellation::Running {
     ///     println!("too late: a worker has started the job");
     /// }
     /// # Ok(())
@@ -317,9 +317,8 @@ impl Queue {
     /// # Errors
     ///
     /// See [`Queue`].
-    pub async fn cancel(&self, ticket: Ticket) -> Result<Cancellation, LockError> {
-        self.request(move |store, timeout| store.cancel(ticket.0, timeout))
-            .await
+    pub async fn cancel(&self, id: JobId) -> Result<Cancellation, LockError> {
+        self.request(move |store, timeout| store.cancel(id.0, timeout)).await
     }
 
     /// Lets a job that has failed run again now. Returns false, and changes nothing, unless the job
@@ -331,8 +330,8 @@ impl Queue {
     ///   of attempts.
     ///
     /// ```
-    /// # async fn example(locks: lock_runtime::LockManager, ticket: lock_runtime::jobs::Ticket) -> Result<(), Box<dyn std::error::Error>> {
-    /// let runs_again = locks.queue().retry(ticket).await?;
+    /// # async fn example(locks: lock_runtime::LockManager, id: lock_runtime::jobs::JobId) -> Result<(), Box<dyn std::error::Error>> {
+    /// let runs_again = locks.queue().retry(id).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -340,9 +339,9 @@ impl Queue {
     /// # Errors
     ///
     /// See [`Queue`].
-    pub async fn retry(&self, ticket: Ticket) -> Result<bool, LockError> {
+    pub async fn retry(&self, id: JobId) -> Result<bool, LockError> {
         let request = random_id();
-        self.request(move |store, timeout| store.retry(ticket.0, request, timeout))
+        self.request(move |store, timeout| store.retry(id.0, request, timeout))
             .await
     }
 
@@ -404,8 +403,8 @@ impl Queue {
         sweep(self.begin()?, now, action, age).await
     }
 
-    async fn find(&self, ticket: Ticket) -> Result<FindReply, LockError> {
-        self.request(move |store, timeout| store.find(ticket.0, timeout)).await
+    async fn find(&self, id: JobId) -> Result<FindReply, LockError> {
+        self.request(move |store, timeout| store.find(id.0, timeout)).await
     }
 
     pub(crate) async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {

@@ -19,7 +19,7 @@ use crate::hold::Hold;
 use crate::hold::body::Body;
 use crate::hold::refusals::may_have_stopped_run;
 use crate::jobs::declare::run::{RunReport, Runner};
-use crate::jobs::ticket::Ticket;
+use crate::jobs::id::JobId;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
@@ -338,8 +338,8 @@ impl Admission {
 }
 
 impl Runner for Admission {
-    fn ticket(&self) -> Ticket {
-        Ticket(self.job.id)
+    fn id(&self) -> JobId {
+        JobId(self.job.id)
     }
 
     fn acquire<'a>(&'a self, top: &'a Attribute, lower: &'a mut [Attribute]) -> BoxFuture<'a, Result<Body, RunReport>> {

@@ -21,7 +21,7 @@ use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::jobs::client::JobClient;
 use crate::jobs::failure_reason::FailureReason;
-use crate::jobs::ticket::Ticket;
+use crate::jobs::id::JobId;
 use crate::sync::Mutex;
 
 const LEASES_PER_REQUEST: usize = 100;
@@ -97,10 +97,10 @@ impl JobLeases {
 
     /// Waits for the results that are being stored. Returns the jobs whose result may be lost,
     /// because `limit` has passed or the manager has shut down.
-    pub(super) async fn wait_settled(&self, limit: Duration) -> Vec<Ticket> {
+    pub(super) async fn wait_settled(&self, limit: Duration) -> Vec<JobId> {
         self.settling.close();
         drop(timeout(limit, self.settling.wait()).await);
-        self.unsettled.lock().iter().map(|(id, _)| Ticket(*id)).collect()
+        self.unsettled.lock().iter().map(|(id, _)| JobId(*id)).collect()
     }
 
     /// Ends the job leases that are left when a shutdown has no more time, for example of bodies

@@ -122,9 +122,9 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
     tokio::join!(discard_polls, finish_jobs);
     let unsettled = leases.wait_settled(LAST_REQUEST_TIMEOUT).await;
     if !unsettled.is_empty() {
-        let tickets = Vec::from_iter(unsettled.iter().map(ToString::to_string)).join(" ");
+        let job_ids = Vec::from_iter(unsettled.iter().map(ToString::to_string)).join(" ");
         tracing::warn!(
-            tickets,
+            job_ids,
             "the worker stopped before it could save the outcome of some jobs; those jobs may run again"
         );
     }

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::backend::jobs::{JobResult, LeasedJob};
 use crate::jobs::declare::payload::Payload;
-use crate::jobs::ticket::Ticket;
+use crate::jobs::id::JobId;
 use crate::key::Key;
 
 /// What [`Worker::run_until_idle`](crate::jobs::Worker::run_until_idle) has done. That method has
@@ -81,7 +81,7 @@ pub struct Failure {
     function: String,
     key: Key,
     error: String,
-    ticket: Ticket,
+    job_id: JobId,
 }
 
 impl Failure {
@@ -92,7 +92,7 @@ impl Failure {
                 .unwrap_or_default(),
             key: key.into(),
             error: error.to_owned(),
-            ticket: Ticket(id),
+            job_id: JobId(id),
         }
     }
 
@@ -114,10 +114,10 @@ impl Failure {
         &self.error
     }
 
-    /// Returns the job's ticket.
+    /// Returns the job's ID.
     #[must_use]
-    pub fn ticket(&self) -> Ticket {
-        self.ticket
+    pub fn id(&self) -> JobId {
+        self.job_id
     }
 }
 

@@ -39,7 +39,7 @@ macro_rules! log_job {
         } else {
             $level!(
                 function = Payload::decode(&$job.payload).ok().map(|payload| payload.function),
-                ticket = %$job.id,
+                job_id = %$job.id,
                 key = %shown(&Key::from($job.group.as_str()), $context.redact_keys),
                 $($rest)+
             );
@@ -49,12 +49,12 @@ macro_rules! log_job {
 
 /// Returns a span that continues the trace of the job's caller. Its level is INFO, because some
 /// formatters log the start and the end of each span at its level.
-fn job_span(context: &ManagerContext, ticket: Uuid, key: &str, payload: Option<&Payload>) -> Span {
+fn job_span(context: &ManagerContext, job_id: Uuid, key: &str, payload: Option<&Payload>) -> Span {
     let span = info_span!(
         "job",
         key = %shown(&Key::from(key), context.redact_keys),
         function = payload.map(|payload| payload.function.as_str()),
-        ticket = %ticket,
+        job_id = %job_id,
         attempt = Empty,
         age_ms = Empty,
         outcome = Empty,
@@ -112,11 +112,11 @@ pub(super) fn run_settled(
     settled: SettleReply,
     context: &ManagerContext,
 ) {
-    let ticket = job.id;
+    let job_id = job.id;
     let shown_error = |error| unless_redacted(error, context.redact_keys);
     let outcome = match (settled, result) {
         (SettleReply::NotLeased, JobResult::Done) => {
-            debug!(%ticket, "job done, but this worker no longer held the job lease");
+            debug!(%job_id, "job done, but this worker no longer held the job lease");
             "done"
         }
         (SettleReply::NotLeased, JobResult::Retry { .. } | JobResult::Dead { .. }) => {
@@ -133,15 +133,15 @@ pub(super) fn run_settled(
             "superseded"
         }
         (_, JobResult::Done) => {
-            debug!(%ticket, "job done");
+            debug!(%job_id, "job done");
             "done"
         }
         (_, JobResult::Unsupported { cause, error }) => {
-            debug!(%ticket, cause, error = shown_error(error), "this worker cannot run the job, and leaves it to other workers");
+            debug!(%job_id, cause, error = shown_error(error), "this worker cannot run the job, and leaves it to other workers");
             "unsupported"
         }
         (_, JobResult::HandedBack | JobResult::NoSlot | JobResult::Postponed { error: None, .. }) => {
-            debug!(%ticket, "job handed back to the queue");
+            debug!(%job_id, "job handed back to the queue");
             "handed back"
         }
         (
@@ -239,11 +239,11 @@ pub(super) fn lower_lock_busy(context: &ManagerContext, job: &LeasedJob, keys: &
         .admit_for(FunctionWarning::LowerLockBusy, function, Clock::for_caller().now())
     {
         let job_key = Key::from(&job.group);
-        let ticket = (!has_span()).then_some(tracing::field::display(job.id));
+        let job_id = (!has_span()).then_some(tracing::field::display(job.id));
         let redact = context.redact_keys;
         let keys: Vec<_> = keys.iter().map(|key| shown(key, redact).to_string()).collect();
         warn!(
-            target: TARGET, function, ticket, key = %keys.join(", "), job_key = %shown(&job_key, redact),
+            target: TARGET, function, job_id, key = %keys.join(", "), job_key = %shown(&job_key, redact),
             "a job is held up by the lock of a lower attribute, and keeps trying without using an attempt; \
              `distributed-lock show KEY` names the holder. If this is intended, add `{TARGET}=off` to the log filter"
         );

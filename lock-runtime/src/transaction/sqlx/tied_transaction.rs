@@ -184,7 +184,7 @@ impl TiedTransaction {
                 .and_then(|job| job.for_transaction(&self.tie.lease, due))
                 .map_err(ours)?;
             execute(&mut self.transaction, bind(PreparedJob::SQL, job.value())).await?;
-            Ok(job.ticket())
+            Ok(job.id())
         })
     }
 

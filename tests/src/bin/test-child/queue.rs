@@ -92,11 +92,11 @@ async fn state(url: &str, record: &str, namespace: &str, waits: bool) -> State {
     }
 }
 
-/// Calls the function for each name. Prints `stored TICKET`, `ran` or `error: …`.
+/// Calls the function for each name. Prints `stored ID`, `ran` or `error: …`.
 async fn store(state: &State, order: u64, names: &[&str]) {
     for name in names {
         match deliver(state, order, (*name).to_owned()).await {
-            Ok(Outcome::Queued(ticket)) => println!("stored {ticket}"),
+            Ok(Outcome::Queued(job_id)) => println!("stored {job_id}"),
             Ok(Outcome::Done(())) => println!("ran"),
             Err(error) => println!("error: {error}"),
         }

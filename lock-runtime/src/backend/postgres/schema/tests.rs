@@ -41,12 +41,12 @@ async fn session(url: &str, statements: &str) -> Connection {
 /// Acquires and releases a lock, and waits for a job that was enqueued behind it.
 async fn work(locks: &LockManager, log: &Log) {
     let guard = locks.lock("order").wait(TIMEOUT).acquire().await.unwrap();
-    let Outcome::Queued(ticket) = ship(locks, log, 1).await.unwrap() else {
+    let Outcome::Queued(job_id) = ship(locks, log, 1).await.unwrap() else {
         panic!("a held lock was acquired");
     };
     locks.lock("other").run(async {}).await.unwrap();
     guard.release().await.unwrap();
-    assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done);
+    assert_eq!(locks.queue().wait(job_id).await.unwrap(), JobOutcome::Done);
 }
 
 #[tokio::test]

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::future::try_join_all;
 use lock_runtime::LockManager;
-use lock_runtime::jobs::{Cancellation, Ticket};
+use lock_runtime::jobs::{Cancellation, JobId};
 
-use super::check::JobId;
+use super::check::CallId;
 use super::flags::Plan;
 use super::log::Log;
 
@@ -21,7 +21,7 @@ pub(crate) struct Callers<'a> {
     pub(crate) locks: &'a LockManager,
     pub(crate) log: &'a Log,
     /// The jobs that may be cancelled.
-    pub(crate) tickets: BTreeMap<JobId, Ticket>,
+    pub(crate) job_ids: BTreeMap<CallId, JobId>,
     /// How often a key's next job was cancelled while a caller held its lock.
     pub(crate) cancelled_under_lock: AtomicU32,
 }
@@ -66,10 +66,10 @@ impl Callers<'_> {
     }
 
     /// Returns the key's jobs that are still in the queue, in order.
-    async fn queued(&self, key: u32) -> Result<Vec<JobId>> {
+    async fn queued(&self, key: u32) -> Result<Vec<CallId>> {
         let queue = self.locks.queue();
-        let jobs = self.tickets.range((key, 0)..(key + 1, 0));
-        let found = try_join_all(jobs.clone().map(|(_, ticket)| queue.get(*ticket))).await?;
+        let jobs = self.job_ids.range((key, 0)..(key + 1, 0));
+        let found = try_join_all(jobs.clone().map(|(_, job_id)| queue.get(*job_id))).await?;
         Ok(jobs
             .zip(found)
             .filter_map(|((job, _), found)| found.map(|_| *job))
@@ -77,12 +77,12 @@ impl Callers<'_> {
     }
 
     /// Returns whether the job was cancelled.
-    async fn cancel(&self, job: Option<&JobId>) -> Result<bool> {
+    async fn cancel(&self, job: Option<&CallId>) -> Result<bool> {
         let Some(job @ &(key, number)) = job else {
             return Ok(false);
         };
         self.log.cancelling(key, number).await?;
-        let is_cancelled = self.locks.queue().cancel(self.tickets[job]).await? == Cancellation::Cancelled;
+        let is_cancelled = self.locks.queue().cancel(self.job_ids[job]).await? == Cancellation::Cancelled;
         if is_cancelled {
             self.log.cancelled(key, number).await?;
         }

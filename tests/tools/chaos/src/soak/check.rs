@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::log::Event;
 
 /// A job's key, and its position among the jobs of that key, counted from 1.
-pub(crate) type JobId = (u32, u32);
+pub(crate) type CallId = (u32, u32);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
@@ -56,14 +56,14 @@ impl KeyState {
 /// their worker: they run several times, and need not complete.
 ///
 /// A job with a higher number than its key has in `calls` is scheduled. Such jobs run after the others, in any order.
-pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSet<JobId>) -> Findings {
+pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSet<CallId>) -> Findings {
     let mut findings = Findings::default();
     let mut states: HashMap<u32, KeyState> = HashMap::new();
     let mut killed: HashSet<u32> = HashSet::new();
-    let mut begun_poison: HashSet<JobId> = HashSet::new();
+    let mut begun_poison: HashSet<CallId> = HashSet::new();
     // The next job may start before a cancellation is logged, so a job may be skipped from the request on.
-    let mut skippable: HashSet<JobId> = HashSet::new();
-    let mut cancelled: HashSet<JobId> = HashSet::new();
+    let mut skippable: HashSet<CallId> = HashSet::new();
+    let mut cancelled: HashSet<CallId> = HashSet::new();
     let ever_cancelled = cancelled_jobs(events);
     for event in events {
         match *event {
@@ -141,7 +141,7 @@ pub(crate) fn check(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
     findings
 }
 
-fn cancelled_jobs(events: &[Event]) -> HashSet<JobId> {
+fn cancelled_jobs(events: &[Event]) -> HashSet<CallId> {
     let job = |event: &Event| match *event {
         Event::Cancelled { key, number } => Some((key, number)),
         _ => None,

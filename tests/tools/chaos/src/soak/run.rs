@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
-use lock_runtime::jobs::{JobState, Outcome, Ticket};
+use lock_runtime::jobs::{JobId, JobState, Outcome};
 use lock_runtime::{LockGuard, LockManager};
 use lock_tests::{RedisServer, Remote, Topology};
 
 use super::callers::Callers;
-use super::check::{JobId, check};
+use super::check::{CallId, check};
 use super::flags::{Plan, Servers};
 use super::functions::{SoakError, crash, fail, rebuild, step};
 use super::log::{Event, Log};
@@ -71,7 +71,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         plan,
         locks: &locks,
         log: &log,
-        tickets: healthy,
+        job_ids: healthy,
         cancelled_under_lock: AtomicU32::new(0),
     };
     let (is_enqueued, is_drained) = (AtomicBool::new(false), AtomicBool::new(false));
@@ -221,11 +221,11 @@ async fn hold(locks: &LockManager, keys: u32) -> Result<Vec<LockGuard>> {
     Ok(try_join_all(held).await?)
 }
 
-/// The tickets of the jobs.
+/// The IDs of the jobs.
 #[derive(Default)]
 struct Stored {
-    healthy: BTreeMap<JobId, Ticket>,
-    poison: HashMap<Ticket, JobId>,
+    healthy: BTreeMap<CallId, JobId>,
+    poison: HashMap<JobId, CallId>,
 }
 
 /// Enqueues all jobs, in order for each key.
@@ -251,12 +251,12 @@ async fn store(plan: &Plan, log: &Log) -> Result<Stored> {
     Ok(all)
 }
 
-async fn store_one(plan: &Plan, log: &Log, call: JobId, stored: &mut Stored) -> Result<()> {
+async fn store_one(plan: &Plan, log: &Log, call: CallId, stored: &mut Stored) -> Result<()> {
     let (key, number) = call;
     // The job's index over all keys.
     let index = (number - 1) * plan.keys + key;
     let crashes = (1..=CRASHES).any(|nth| index == plan.calls / (CRASHES + 1) * nth);
-    let (ticket, is_poison) = match index % POISON {
+    let (job_id, is_poison) = match index % POISON {
         _ if crashes => (submit(key, crash(log, key, number)).await?, true),
         101 => (submit(key, fail(log, key, number, false)).await?, true),
         350 => (submit(key, fail(log, key, number, true)).await?, true),
@@ -266,20 +266,20 @@ async fn store_one(plan: &Plan, log: &Log, call: JobId, stored: &mut Stored) -> 
         ),
     };
     if is_poison {
-        stored.poison.insert(ticket, call);
+        stored.poison.insert(job_id, call);
     } else {
-        stored.healthy.insert(call, ticket);
+        stored.healthy.insert(call, job_id);
     }
     Ok(())
 }
 
-async fn submit(key: u32, call: impl Future<Output = Result<Outcome<()>, SoakError>>) -> Result<Ticket> {
+async fn submit(key: u32, call: impl Future<Output = Result<Outcome<()>, SoakError>>) -> Result<JobId> {
     if key % 2 == 1 {
         let locks = LockManager::current().context("no manager is installed")?;
         return Ok(locks.queue().enqueue(call).await?);
     }
     match call.await {
-        Ok(Outcome::Queued(ticket)) => Ok(ticket),
+        Ok(Outcome::Queued(job_id)) => Ok(job_id),
         other => anyhow::bail!("a job for {key} was not stored: {other:?}"),
     }
 }
@@ -333,13 +333,13 @@ async fn drain(
     }
 }
 
-async fn dead(locks: &LockManager) -> Result<HashSet<Ticket>> {
+async fn dead(locks: &LockManager) -> Result<HashSet<JobId>> {
     const PAGE: u32 = 500;
     let mut dead = HashSet::new();
     loop {
         let page = locks.queue().list(JobState::Dead, dead.len() as u64, PAGE).await?;
         let ended = page.len() < PAGE as usize;
-        dead.extend(page.iter().map(lock_runtime::jobs::Job::ticket));
+        dead.extend(page.iter().map(lock_runtime::jobs::Job::id));
         if ended {
             return Ok(dead);
         }

@@ -110,7 +110,7 @@ impl Queue {
         let key = format!("own-{round}");
         let guard = self.locks.lock(format!("scale:{key}")).acquire().await?;
         let start = Instant::now();
-        let ticket = store(&self.locks, key, round).await?;
+        let job_id = store(&self.locks, key, round).await?;
         timed(0, start);
 
         let start = Instant::now();
@@ -123,7 +123,7 @@ impl Queue {
         queue.list(JobState::Retrying, counts.retrying / 2, 20).await?;
         timed(4, start);
         let start = Instant::now();
-        queue.get(ticket).await?;
+        queue.get(job_id).await?;
         timed(5, start);
 
         guard.release().await?;
@@ -132,7 +132,7 @@ impl Queue {
             let (stop, stopped) = oneshot::channel::<()>();
             let worker = self.locks.worker().state(self.locks.clone()).run_until(stopped);
             let ended = async {
-                let end = queue.wait(ticket).await;
+                let end = queue.wait(job_id).await;
                 drop(stop);
                 end
             };
@@ -153,9 +153,9 @@ impl Queue {
     }
 }
 
-async fn store(locks: &LockManager, key: String, number: u32) -> Result<lock_runtime::jobs::Ticket> {
+async fn store(locks: &LockManager, key: String, number: u32) -> Result<lock_runtime::jobs::JobId> {
     match wait(locks, key, number).await? {
-        Outcome::Queued(ticket) => Ok(ticket),
+        Outcome::Queued(job_id) => Ok(job_id),
         Outcome::Done(_) => bail!("the lock was free"),
     }
 }

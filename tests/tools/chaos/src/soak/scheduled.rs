@@ -7,7 +7,7 @@ use anyhow::Result;
 use futures_util::future::try_join_all;
 use lock_runtime::LockManager;
 
-use super::check::JobId;
+use super::check::CallId;
 use super::flags::Plan;
 use super::functions::remind;
 use super::log::{Event, Log};
@@ -18,7 +18,7 @@ const JOBS_PER_DELAYED: u32 = 10;
 const WHILE_IDLE: u32 = 40;
 
 /// Scheduled jobs, each with the earliest time at which it may start.
-pub(crate) struct Scheduled(Vec<(JobId, SystemTime)>);
+pub(crate) struct Scheduled(Vec<(CallId, SystemTime)>);
 
 #[derive(Default)]
 pub(crate) struct Punctuality {
@@ -50,7 +50,7 @@ impl Scheduled {
     async fn enqueue(
         locks: &LockManager,
         log: &Log,
-        jobs: impl Iterator<Item = JobId>,
+        jobs: impl Iterator<Item = CallId>,
         period: Duration,
     ) -> Result<Self> {
         let enqueue = async |(key, number)| {
@@ -72,7 +72,7 @@ impl Scheduled {
             Event::Ended { key, number, .. } => Some((key, number)),
             _ => None,
         });
-        let ended: HashSet<JobId> = ended.collect();
+        let ended: HashSet<CallId> = ended.collect();
         let mut found = Punctuality::default();
         for &((key, number), due) in &self.0 {
             found.jobs += 1;
