@@ -139,11 +139,11 @@ pub struct Holder {
     waiting: Vec<WaitingProcess>,
 }
 
-/// A process that waits for a lock. [`Holder::waiting`] lists them.
+/// A process that waits for a lock. [`Holder::waiting_processes`] lists them.
 ///
 /// ```
 /// # async fn example(holder: lock_runtime::Holder) -> Result<(), Box<dyn std::error::Error>> {
-/// for process in holder.waiting().iter().filter(|process| !process.is_standby()) {
+/// for process in holder.waiting_processes().iter().filter(|process| !process.is_standby()) {
 ///     println!("{} calls of {} wait in {}", process.calls(), process.owner(), process.function());
 /// }
 /// # Ok(())
@@ -396,7 +396,7 @@ impl Holder {
     /// The processes that wait for the lock. On a single server and in a cluster, they get the lock
     /// in this order. Empty if this `Holder` is part of a `LockError`.
     #[must_use]
-    pub fn waiting(&self) -> &[WaitingProcess] {
+    pub fn waiting_processes(&self) -> &[WaitingProcess] {
         &self.waiting
     }
 

@@ -27,7 +27,7 @@ async fn holder_counts_waiters_per_process() {
         eventually("six calls wait", TIMEOUT, async || {
             let inspected = two.inspect("job").await.unwrap().unwrap();
             let processes: Vec<_> = inspected
-                .waiting()
+                .waiting_processes()
                 .iter()
                 .map(|process| (process.owner(), process.function(), process.calls()))
                 .collect();

@@ -34,7 +34,7 @@ async fn inspect_reports_leader_standby_and_hold_at_least() {
         eventually("a leader and a standby", BELOW_DEFAULT_WAIT, async || {
             inspect("leader").await.is_some_and(|holder| {
                 let standbys = holder
-                    .waiting()
+                    .waiting_processes()
                     .iter()
                     .map(|process| (process.is_standby(), process.function()));
                 holder.is_leader() && holder.function() == "project" && standbys.eq([(true, "project")])
@@ -72,7 +72,7 @@ async fn waiter_behind_cancelled_standby_is_not_reported_as_leader() {
         standby.abort();
         until_waiting(1).await;
         let holder = one.inspect("job").await.unwrap().unwrap();
-        assert!(!holder.waiting()[0].is_standby(), "{holder:?}");
+        assert!(!holder.waiting_processes()[0].is_standby(), "{holder:?}");
         guard.release().await.unwrap();
         let _guard = plain.await.unwrap().unwrap();
         assert!(!one.inspect("job").await.unwrap().unwrap().is_leader());

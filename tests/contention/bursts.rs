@@ -207,7 +207,10 @@ async fn multi_key_waiters_for_same_key_share_queue_position() {
             matches!(&error, LockError::Conflict { key, .. } if key.as_str() == "job"),
             "{error}"
         );
-        assert_eq!(locks.inspect("job").await.unwrap().unwrap().waiting().len(), 1);
+        assert_eq!(
+            locks.inspect("job").await.unwrap().unwrap().waiting_processes().len(),
+            1
+        );
         drop(holder);
         within(TIMEOUT, "all calls run", calls).await.unwrap();
     })
@@ -280,7 +283,10 @@ async fn multi_key_readers_share_position_and_are_admitted_together() {
         let report = |account| start_waiter(locks.lock_all(keys(account)).shared().wait(LONG));
         let reports: Vec<_> = (0..CROWD).map(report).collect();
         until_calls_wait(locks, CROWD).await;
-        assert_eq!(locks.inspect("job").await.unwrap().unwrap().waiting().len(), 1);
+        assert_eq!(
+            locks.inspect("job").await.unwrap().unwrap().waiting_processes().len(),
+            1
+        );
         drop(holder);
         within(BURST_LIMIT, topology.name(), try_join_all(reports))
             .await

@@ -128,7 +128,7 @@ pub(crate) async fn until_processes_wait(fixture: &Fixture, processes: usize) {
             .unwrap()
             .expect("the lock is held")
     };
-    let is_queued = async || holder().await.waiting().len() == processes;
+    let is_queued = async || holder().await.waiting_processes().len() == processes;
     eventually(&format!("{processes} processes are queued"), TIMEOUT, is_queued).await;
 }
 

@@ -23,7 +23,16 @@ async fn holder_and_waiters(url: &str, hand_off: bool) -> (LockGuard, Vec<Waiter
     let connect = async || builder.clone().connect().await.unwrap();
     let (one, two, previous) = (connect().await, connect().await, connect().await);
     let until_waiting = async |processes| {
-        let is_queued = async || previous.inspect("job").await.unwrap().unwrap().waiting().len() == processes;
+        let is_queued = async || {
+            previous
+                .inspect("job")
+                .await
+                .unwrap()
+                .unwrap()
+                .waiting_processes()
+                .len()
+                == processes
+        };
         eventually("the processes are queued", TIMEOUT, is_queued).await;
     };
     // The holder acquires while the others already wait, so its lease could be handed off to them.

@@ -107,7 +107,7 @@ fn write_position(locks: &LockManager) -> impl Future<Output = Result<LockGuard,
 
 async fn read_position(locks: &LockManager) {
     let holder = locks.inspect("order").await.unwrap().unwrap();
-    let waiter = &holder.waiting()[0];
+    let waiter = &holder.waiting_processes()[0];
     assert_eq!(
         (waiter.owner(), waiter.function(), waiter.calls()),
         ("two", "cancel", 1)

@@ -60,7 +60,7 @@ impl Held {
 
     pub(crate) fn json(&self) -> Value {
         let holder = &self.holder;
-        let waiting = holder.waiting().iter().map(|process| {
+        let waiting = holder.waiting_processes().iter().map(|process| {
             json!({
                 "owner": process.owner(),
                 "function": process.function(),

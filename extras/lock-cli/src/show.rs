@@ -281,7 +281,7 @@ fn print_holder(held: &Held) -> io::Result<()> {
             holder.shared_by()
         ))?;
     }
-    for process in holder.waiting() {
+    for process in holder.waiting_processes() {
         let owner = match process.owner() {
             "" => "a process".to_owned(),
             owner => printable(owner),
