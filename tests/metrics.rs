@@ -233,7 +233,14 @@ async fn schedule_that_a_wrong_clock_has_paused_is_overdue() {
     LazyLock::force(&RECORDER);
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
-    let start = || spawn(locks.lock("a").name("paused").every(DAY, async |_| Ok::<_, String>(())));
+    let start = || {
+        spawn(
+            locks
+                .schedule("a")
+                .name("paused")
+                .every(DAY, async |_| Ok::<_, String>(())),
+        )
+    };
     let first = start();
     eventually("a success", TIMEOUT, async || server.has_succeeded("lock:a")).await;
     first.abort();
@@ -247,10 +254,10 @@ async fn schedule_that_a_wrong_clock_has_paused_is_overdue() {
 async fn schedule_is_overdue_until_its_tick_succeeds_or_it_ends() {
     const DECADES: Duration = Duration::from_secs(1_000_000_000);
     let (locks, is_mended) = (locks(), std::sync::Arc::new(tokio::sync::Notify::new()));
-    let failing = locks.lock("a").name("reports").attempts_per_tick(1);
+    let failing = locks.schedule("a").name("reports").attempts_per_tick(1);
     let failing = spawn(failing.every(DECADES, async |_| Err("no space left")));
     let mended = std::sync::Arc::clone(&is_mended);
-    spawn(locks.lock("b").name("reports").every(DECADES, move |_| {
+    spawn(locks.schedule("b").name("reports").every(DECADES, move |_| {
         let mended = std::sync::Arc::clone(&mended);
         async move {
             mended.notified().await;
@@ -268,7 +275,7 @@ async fn schedule_is_overdue_until_its_tick_succeeds_or_it_ends() {
 async fn standby_that_has_never_led_reports_zero_held_locks() {
     let locks = locks();
     let _holder = locks.lock("election").name("other").acquire().await.unwrap();
-    let _standby = locks.lock("election").name("never-led").campaign().unwrap();
+    let _standby = locks.election("election").name("never-led").campaign().unwrap();
     assert!(
         RECORDER
             .render()

@@ -192,7 +192,7 @@ fn unknown_option(name: &str) -> String {
     match name {
         "every" | "interval" | "period" | "schedule" | "cron" => format!(
             "unknown option `{name}`: `#[distributed_lock]` does not schedule calls; for a periodic job, write \
-             `manager.lock(\"sweep\").every(period, |tick| async move {{ … }}).await`"
+             `manager.schedule(\"sweep\").every(period, |tick| async move {{ … }}).await`"
         ),
         "delay" => {
             "unknown option `delay`: for the time before a job's first retry, write `retry_delay`; to run a job \

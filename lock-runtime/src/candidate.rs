@@ -27,24 +27,23 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 pub(crate) struct Candidate {
     manager: LockManager,
     pub(crate) background: Arc<BackgroundRuntime>,
-    /// The keys without the namespace.
-    keys: Keys,
+    /// The key without the namespace.
+    key: Key,
     delays: JitteredBackoff,
 }
 
 impl Candidate {
     /// Creates a candidate. Fails for an invalid key or option, so that the caller learns of the
     /// mistake before any request is sent.
-    pub(crate) fn new(manager: LockManager, keys: Keys, options: &CallOptions) -> Result<Self, LockError> {
-        keys.check()?;
+    pub(crate) fn new(manager: LockManager, key: Key, options: &CallOptions) -> Result<Self, LockError> {
+        Keys::from(key.clone()).check()?;
         let context = &manager.0.context;
-        context.capabilities.check_key_count(&keys)?;
-        let resolved = context.resolve_options(options, keys.first())?;
+        let resolved = context.resolve_options(options, &key)?;
         resolved.lease.metrics.register_active();
         Ok(Self {
-            background: manager.0.background(keys.first())?,
+            background: manager.0.background(&key)?,
             manager,
-            keys,
+            key,
             delays: JitteredBackoff::new(MIN_BACKOFF, MAX_BACKOFF),
         })
     }
@@ -54,7 +53,7 @@ impl Candidate {
     }
 
     pub(crate) fn key(&self) -> &Key {
-        self.keys.first()
+        &self.key
     }
 
     /// Acquires the lock, and retries for as long as the backend is unavailable. That includes a
@@ -62,7 +61,7 @@ impl Candidate {
     /// operator fixes the problem. Cancel safe.
     pub(crate) async fn acquire(&mut self, options: &CallOptions) -> Result<LeaseHandle, LockError> {
         loop {
-            match self.manager.acquire(self.keys.clone(), options).await {
+            match self.manager.acquire(self.key.clone(), options).await {
                 Err(LockError::Unavailable { reason, .. }) => self.back_off(&reason).await,
                 acquired => return acquired,
             }

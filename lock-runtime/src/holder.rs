@@ -334,8 +334,8 @@ impl Holder {
     }
 
     /// Returns true if the holder is a leader, which keeps the lock for as long as it lives (see
-    /// [`LockRequest::lead`](crate::LockRequest::lead) and
-    /// [`LockRequest::campaign`](crate::LockRequest::campaign)).
+    /// [`Election::lead`](crate::Election::lead) and
+    /// [`Election::campaign`](crate::Election::campaign)).
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.long_hold().is_leader

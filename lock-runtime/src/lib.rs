@@ -2,6 +2,12 @@
 //!
 #![doc = include_str!("../README.md")]
 //!
+//! # Without the attribute
+//!
+//! - [`LockManager::lock`]: a guard, or a future that runs under a lock
+//! - [`LockManager::election`]: one leader among the replicas
+//! - [`LockManager::schedule`]: a periodic job that one replica runs
+//!
 //! # Guide
 //!
 //! Start with [`guide::getting_started`], or with a complete program and its test:
@@ -80,6 +86,7 @@ mod transaction;
 pub use backend::net::tls::Tls;
 pub use builder::LockManagerBuilder;
 pub use call::return_type::Skipped;
+pub use election::builder::Election;
 pub use election::campaign::Leadership;
 pub use error::{LockError, LostReason};
 pub use fence::Fence;
@@ -102,6 +109,7 @@ pub use manager::LockManager;
 pub use manager::holder_stream::Holders;
 pub use manager::thread_default::DefaultGuard;
 pub use request::LockRequest;
+pub use schedule::builder::Schedule;
 #[cfg(feature = "tower")]
 pub use shield::layer::{ShieldLayer, ShieldService};
 pub use shield::{Shield, shield};

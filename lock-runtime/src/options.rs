@@ -1,10 +1,11 @@
 //! The options of an annotated function or a request, before and after validation.
 
+use std::panic::Location;
 use std::time::Duration;
 
 use crate::duration::whole_millis;
 use crate::error::LockError;
-use crate::key::{Key, Keys};
+use crate::key::Key;
 use crate::telemetry::metrics::LockMetrics;
 
 /// The shortest ttl. With a shorter one, a single slow reply would end the lease.
@@ -254,47 +255,35 @@ impl CallOptions {
         self.wait(MAX_DURATION)
     }
 
-    /// Adapts the options for leader election: the call waits without a limit, and its body is
-    /// dropped when the lease is lost.
-    pub(crate) fn lead(mut self, key: &Key) -> Result<Self, LockError> {
-        self.role = Role::Leader;
-        if self.wait.is_some_and(|wait| wait != MAX_DURATION) {
-            let reason = "leader election always waits indefinitely; remove `wait`";
-            return Err(LockError::invalid_option(Some(key), "wait", reason));
-        }
-        if self.on_lost == OnLost::Continue {
-            let reason = "a leader must step down when its lease is lost; remove `continue_when_lost`";
-            return Err(LockError::invalid_option(Some(key), "continue_when_lost", reason));
-        }
-        Ok(self.wait_forever())
+    /// Returns the defaults of a request that is made at `caller`.
+    pub(crate) fn for_request(caller: &'static Location<'static>) -> Self {
+        // By default, a request appears in metrics under the name of the calling source file. The
+        // line number is left out, because it would change with unrelated edits.
+        Self::retry().site(caller.file(), caller.file())
     }
 
-    /// Adapts the options for a periodic job: the call skips its run if the lock is held, but waits
-    /// if the backend is unavailable.
-    pub(crate) fn periodic(mut self, keys: &Keys) -> Result<Self, LockError> {
-        let one_at_a_time = "this option would let runs of a periodic job overlap";
-        let once_per_period = "a periodic job already runs only once per tick";
-        let has_wait = self.wait.is_some_and(|wait| wait != MAX_DURATION);
-        let contradictions = [
-            ("lock_all", keys.are_several(), "a periodic job must have a single key"),
-            ("wait", has_wait, "a periodic job does its own waiting and retrying"),
-            ("hold_at_least", self.hold_at_least.is_some(), once_per_period),
-            ("continue_when_lost", self.on_lost == OnLost::Continue, one_at_a_time),
-            ("reentrant", self.reentrant, one_at_a_time),
-            ("shared", self.shared, one_at_a_time),
-            ("permits", self.permits > Some(1), one_at_a_time),
-        ];
-        if let Some((option, _, reason)) = contradictions.into_iter().find(|(_, is_set, _)| *is_set) {
-            let reason = match option {
-                "lock_all" => format!("{reason}; use `lock` instead of `lock_all`"),
-                _ => format!("{reason}; remove `{option}`"),
-            };
-            return Err(LockError::invalid_option(Some(keys.first()), option, reason));
+    /// Returns the defaults of an election, which waits without a limit.
+    pub(crate) fn for_election(caller: &'static Location<'static>) -> Self {
+        Self {
+            role: Role::Leader,
+            ..Self::for_request(caller).wait_forever()
         }
-        self.on_conflict = OnConflict::Skip;
-        self.role = Role::Tick;
-        self.permits = None;
-        Ok(self)
+    }
+
+    /// Returns the defaults of a periodic job, which skips its run if the lock is held, but waits
+    /// if the backend is unavailable.
+    pub(crate) fn for_schedule(caller: &'static Location<'static>) -> Self {
+        Self {
+            role: Role::Tick,
+            on_conflict: OnConflict::Skip,
+            ..Self::for_request(caller)
+        }
+    }
+
+    /// Sets the name of a request. A control character would end its field in the lock's value.
+    pub(crate) fn named(self, name: &'static str) -> Self {
+        let name = name.split(char::is_control).next().unwrap_or_default();
+        self.site(name, name)
     }
 
     pub(crate) const fn waiting_forever(mut self) -> Self {

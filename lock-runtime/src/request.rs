@@ -29,6 +29,8 @@ use crate::options::CallOptions;
 /// | `keys = list`; an empty list runs the body without a lock | [`lock_all`](LockManager::lock_all); an empty list is an error |
 /// | `on_conflict = "queue"`, `compensate` | none |
 ///
+/// For a leader, use [`LockManager::election`], and for a periodic job [`LockManager::schedule`].
+///
 /// ```
 /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
 /// use std::time::Duration;
@@ -45,8 +47,6 @@ pub struct LockRequest {
     pub(crate) manager: LockManager,
     pub(crate) keys: Keys,
     pub(crate) options: CallOptions,
-    /// The option `attempts_per_tick`, which only periodic jobs accept.
-    pub(crate) attempts: Option<u32>,
     #[cfg(feature = "once")]
     pub(crate) fingerprint: Option<Fingerprint>,
 }
@@ -91,14 +91,10 @@ impl LockManager {
     }
 
     fn request_for(&self, keys: Keys, caller: &'static Location<'static>) -> LockRequest {
-        // By default, a request appears in metrics under the name of the calling source file. The
-        // line number is left out, because it would change with unrelated edits.
-        let file = caller.file();
         LockRequest {
             manager: self.clone(),
             keys,
-            options: CallOptions::retry().site(file, file),
-            attempts: None,
+            options: CallOptions::for_request(caller),
             #[cfg(feature = "once")]
             fingerprint: None,
         }
@@ -122,8 +118,7 @@ impl LockRequest {
     /// # }
     /// ```
     pub fn name(mut self, name: &'static str) -> Self {
-        let name = name.split(char::is_control).next().unwrap_or_default();
-        self.options = self.options.site(name, name);
+        self.options = self.options.named(name);
         self
     }
 
@@ -185,9 +180,7 @@ impl LockRequest {
     /// to 500 ms.
     ///
     /// A waiter that is far back in a server's wait queue, or that PostgreSQL will notify, uses the
-    /// longest delay, but at most 500 ms. [`lead`](Self::lead) and [`campaign`](Self::campaign)
-    /// have no such limit: by default they poll about every 5 s while they get notifications. Every
-    /// waiter also polls when the holder's ttl ends.
+    /// longest delay, but at most 500 ms. Every waiter also polls when the holder's ttl ends.
     ///
     /// ```
     /// use std::time::Duration;
@@ -373,22 +366,9 @@ impl LockRequest {
         self
     }
 
-    pub(crate) fn refuse_attempts(&self) -> Result<(), LockError> {
-        let reason = "only periodic jobs support this option; remove it, or use `wait` to wait longer for the lock";
-        let refuse = |_| {
-            Err(LockError::invalid_option(
-                Some(self.keys.first()),
-                "attempts_per_tick",
-                reason,
-            ))
-        };
-        self.attempts.map_or(Ok(()), refuse)
-    }
-
     /// Splits the request into its parts, for the methods that cache no result. Fails if a
     /// fingerprint is set, because only `run_once` uses it.
-    pub(crate) fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
-        self.refuse_attempts()?;
+    fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
         #[cfg(feature = "once")]
         if self.fingerprint.is_some() {
             return Err(LockError::invalid_option(

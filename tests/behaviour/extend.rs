@@ -71,14 +71,14 @@ async fn extend_does_not_exceed_max_hold() {
 #[tokio::test(start_paused = true)]
 async fn leader_that_stops_extending_is_replaced() {
     let (locks, began) = (LockManager::in_memory(), Instant::now());
-    let hanging = locks.lock("leader").ttl(TTL).never_renew().lead(async |lease| {
+    let hanging = locks.election("leader").ttl(TTL).never_renew().lead(async |lease| {
         sleep(TTL / 2).await;
         lease.extend().await.unwrap();
         std::future::pending::<()>().await;
     });
     let standby = async {
         sleep(ms(1)).await;
-        locks.lock("leader").lead(async |_| began.elapsed()).await.unwrap()
+        locks.election("leader").lead(async |_| began.elapsed()).await.unwrap()
     };
     tokio::select! {
         _ = hanging => panic!("it never ends"),

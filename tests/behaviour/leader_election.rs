@@ -15,13 +15,13 @@ use tokio::time::Instant;
 use crate::support::held_blocking;
 
 async fn leader(locks: &LockManager) -> Leadership {
-    let leadership = locks.lock("controller").renew_every(ms(50)).campaign().unwrap();
+    let leadership = locks.election("controller").renew_every(ms(50)).campaign().unwrap();
     assert!(soon("an election", leadership.changed()).await);
     leadership
 }
 
 async fn standby(locks: &LockManager) -> Leadership {
-    let leadership = locks.lock("controller").campaign().unwrap();
+    let leadership = locks.election("controller").campaign().unwrap();
     until_waited_for(locks, "controller").await;
     assert!(!leadership.is_leader() && leadership.lease().is_none());
     leadership
@@ -86,7 +86,7 @@ async fn shutdown_ends_leadership_but_keeps_lock_until_resign() {
         let both = async { tokio::join!(cleanup, fixture.manager().shutdown(LONG)) };
         soon("the shutdown", both).await;
         assert!(soon("the next leader", second.changed()).await);
-        let late = fixture.manager().lock("controller").campaign();
+        let late = fixture.manager().election("controller").campaign();
         assert!(matches!(late, Err(LockError::ShutDown { .. })));
     })
     .await;
@@ -105,7 +105,7 @@ async fn leader_lock_is_released_when_grace_period_ends() {
 #[test]
 fn campaign_works_without_runtime() {
     let locks = LockManager::in_memory();
-    let leadership = locks.lock("controller").campaign().unwrap();
+    let leadership = locks.election("controller").campaign().unwrap();
     lock_tests::eventually_blocking("an election", BELOW_DEFAULT_WAIT, || leadership.is_leader());
     drop(leadership);
     lock_tests::eventually_blocking("the release", BELOW_DEFAULT_WAIT, || {
@@ -113,31 +113,29 @@ fn campaign_works_without_runtime() {
     });
 }
 
-#[tokio::test]
-async fn leader_with_permits_1_excludes_call_with_permits_2() {
+#[test]
+fn campaign_rejects_invalid_key_and_option() {
     let locks = LockManager::in_memory();
-    let leadership = locks.lock("controller").permits(1).campaign().unwrap();
-    assert!(soon("an election", leadership.changed()).await);
-    let other = locks.lock("controller").permits(2).try_acquire().await;
-    assert!(other.unwrap().is_none());
+    let too_short = locks.election("controller").ttl(ms(1)).campaign();
+    assert!(matches!(too_short, Err(LockError::InvalidOption { .. })));
+    assert!(matches!(
+        locks.election("").campaign(),
+        Err(LockError::InvalidKey { .. })
+    ));
 }
 
-#[test]
-fn campaign_rejects_invalid_keys_and_options() {
+#[tokio::test]
+async fn reentrant_leader_shares_surrounding_lease_and_hold_at_least_outlasts_leader() {
     let locks = LockManager::in_memory();
-    let controller = || locks.lock("controller");
-    for request in [
-        controller().wait(BELOW_DEFAULT_WAIT),
-        controller().ttl(ms(1)),
-        controller().permits(0),
-        controller().permits(2),
-        controller().shared(),
-    ] {
-        assert!(matches!(request.campaign(), Err(LockError::InvalidOption { .. })));
-    }
-    for request in [locks.lock(""), locks.lock_all(["a", ""]), locks.lock_all([""; 0])] {
-        assert!(matches!(request.campaign(), Err(LockError::InvalidKey { .. })));
-    }
+    let inner = locks.election("job").reentrant().lead(async |_| "led");
+    assert_eq!(locks.lock("job").run(inner).await.unwrap().unwrap(), "led");
+    locks
+        .election("job")
+        .hold_at_least(LONG)
+        .lead(async |_| {})
+        .await
+        .unwrap();
+    assert!(locks.lock("job").try_acquire().await.unwrap().is_none());
 }
 
 /// Which replica leads, and its fencing token.
@@ -177,8 +175,8 @@ fn replica(
 ) -> tokio::task::JoinHandle<Result<(), LockError>> {
     let (locks, projection) = (locks.clone(), Arc::clone(projection));
     spawn(async move {
-        let request = locks.lock("projector").renew_every(ms(50));
-        request.lead(|lease| Arc::clone(&projection).run(name, lease)).await
+        let election = locks.election("projector").renew_every(ms(50));
+        election.lead(|lease| Arc::clone(&projection).run(name, lease)).await
     })
 }
 
@@ -222,7 +220,7 @@ async fn lead_restarts_work_after_lost_lease() {
 async fn lead_returns_output_and_releases_lock() {
     each_backend(async |fixture| {
         let locks = fixture.manager();
-        let output = locks.lock("job").lead(|lease| async move { lease.is_held() }).await;
+        let output = locks.election("job").lead(|lease| async move { lease.is_held() }).await;
         assert!(output.unwrap());
         assert!(fixture.another_manager().inspect("job").await.unwrap().is_none());
     })
@@ -232,18 +230,11 @@ async fn lead_returns_output_and_releases_lock() {
 #[tokio::test]
 async fn lead_fails_at_once_on_permanent_errors() {
     let locks = LockManager::in_memory();
-    let invalid = locks.lock("").lead(|_| pending::<()>()).await;
+    let invalid = locks.election("").lead(|_| pending::<()>()).await;
     assert!(matches!(invalid, Err(LockError::InvalidKey { .. })), "{invalid:?}");
-    let inside = locks.lock("job").run(locks.lock("job").lead(|_| pending::<()>())).await;
+    let inside = locks
+        .lock("job")
+        .run(locks.election("job").lead(|_| pending::<()>()))
+        .await;
     assert!(matches!(inside, Ok(Err(LockError::Reentered { .. }))), "{inside:?}");
-    for (request, wrong) in [
-        (locks.lock("job").wait(ms(5)), "wait"),
-        (locks.lock("job").continue_when_lost(), "continue_when_lost"),
-    ] {
-        match request.lead(|_| pending::<()>()).await {
-            Err(LockError::InvalidOption { option, .. }) => assert_eq!(option, wrong),
-            other => panic!("{other:?}"),
-        }
-    }
-    assert!(locks.lock("job").wait_forever().lead(async |_| ()).await.is_ok());
 }

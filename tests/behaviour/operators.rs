@@ -28,8 +28,8 @@ async fn inspect_reports_leader_standby_and_hold_at_least() {
     each_backend(async |fixture| {
         let inspect = async |key: &str| fixture.manager().inspect(key).await.unwrap();
         let replicas = [fixture.manager(), fixture.another_manager()].map(|manager| {
-            let request = manager.lock("leader").name("project");
-            spawn(request.lead(|_| std::future::pending::<()>()))
+            let election = manager.election("leader").name("project");
+            spawn(election.lead(|_| std::future::pending::<()>()))
         });
         eventually("a leader and a standby", BELOW_DEFAULT_WAIT, async || {
             inspect("leader").await.is_some_and(|holder| {
@@ -65,7 +65,7 @@ async fn waiter_behind_cancelled_standby_is_not_reported_as_leader() {
             .await;
         };
         let guard = one.lock("job").acquire().await.unwrap();
-        let standby = spawn(two.lock("job").lead(|_| std::future::pending::<()>()));
+        let standby = spawn(two.election("job").lead(|_| std::future::pending::<()>()));
         until_waiting(1).await;
         let plain = spawn(two.lock("job").wait_forever().acquire());
         until_waiting(2).await;

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lock_runtime::{LockError, LockManager, LockRequest};
+use lock_runtime::{LockError, LockManager};
 use lock_tests::common::{Count, Gate, LONG, free_soon, held, ms, soon};
 use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, eventually, spawn};
@@ -26,7 +26,7 @@ impl Successes {
     /// Starts a replica whose runs take `run_time`.
     fn replica(&self, locks: &LockManager, period: Duration, run_time: Duration) -> JoinHandle<Result<(), LockError>> {
         let successes = self.clone();
-        spawn(locks.lock("sweep").every(period, move |tick| {
+        spawn(locks.schedule("sweep").every(period, move |tick| {
             let successes = successes.clone();
             async move {
                 let since = tick.duration_since(UNIX_EPOCH).unwrap().as_nanos();
@@ -88,7 +88,7 @@ async fn current_tick_runs_at_start_unless_it_has_succeeded() {
         let (locks, successes) = (fixture.manager(), Successes::default());
         // Drop the job right after its run. The success must still be recorded.
         let gate = Gate::default();
-        let first = locks.lock("sweep").every(DECADES, |tick| {
+        let first = locks.schedule("sweep").every(DECADES, |tick| {
             gate.signal();
             succeed(tick)
         });
@@ -102,7 +102,7 @@ async fn current_tick_runs_at_start_unless_it_has_succeeded() {
         let (other, runs) = (fixture.another_manager(), Count::default());
         let second = successes.replica(other, DECADES, Duration::ZERO);
         let count = runs.clone();
-        let clock = spawn(other.lock("other").every(ms(10), move |tick| {
+        let clock = spawn(other.schedule("other").every(ms(10), move |tick| {
             count.add();
             succeed(tick)
         }));
@@ -124,7 +124,7 @@ async fn backoff_is_shared_by_all_replicas() {
     let (locks, runs) = (replica_of("backoff"), Count::default());
     for _ in 0..20 {
         let runs = runs.clone();
-        spawn(replica_of("backoff").lock("sweep").every(DECADES, move |_| {
+        spawn(replica_of("backoff").schedule("sweep").every(DECADES, move |_| {
             runs.add();
             async { Err("no space left") }
         }));
@@ -141,7 +141,7 @@ async fn backoff_is_shared_by_all_replicas() {
 #[tokio::test(start_paused = true)]
 async fn backoff_counts_from_end_of_failed_run() {
     let (locks, runs) = (LockManager::in_memory(), Count::default());
-    let job = locks.lock("sweep").every(DECADES, async |_| {
+    let job = locks.schedule("sweep").every(DECADES, async |_| {
         runs.add();
         sleep(ms(10_000)).await;
         Err("no space left")
@@ -161,10 +161,13 @@ async fn backoff_counts_from_end_of_failed_run() {
 #[tokio::test(start_paused = true)]
 async fn attempt_limit_resets_at_each_tick() {
     let (locks, ticks) = (LockManager::in_memory(), Mutex::new(Vec::new()));
-    let job = locks.lock("sweep").attempts_per_tick(3).every(MINUTE, async |tick| {
-        ticks.lock().unwrap().push(tick);
-        Err("no space left")
-    });
+    let job = locks
+        .schedule("sweep")
+        .attempts_per_tick(3)
+        .every(MINUTE, async |tick| {
+            ticks.lock().unwrap().push(tick);
+            Err("no space left")
+        });
     assert!(timeout(MINUTE * 5, job).await.is_err());
     let ticks = ticks.into_inner().unwrap();
     let attempts: Vec<_> = ticks.chunk_by(|one, next| one == next).map(<[_]>::len).collect();
@@ -176,7 +179,7 @@ async fn replicas_with_different_periods_do_not_reset_attempts() {
     let runs = Count::default();
     let replica = |period| {
         replica_of("periods")
-            .lock("sweep")
+            .schedule("sweep")
             .attempts_per_tick(2)
             .every(period, async |_| {
                 runs.add();
@@ -191,7 +194,7 @@ async fn replicas_with_different_periods_do_not_reset_attempts() {
 /// Runs a replica of a cron job for `time`. Returns the ticks of its runs, in minutes since 1970.
 async fn cron_for(locks: &LockManager, expression: &str, time: Duration) -> Vec<u64> {
     let ticks = Mutex::new(Vec::new());
-    let job = locks.lock("report").cron(expression, async |tick| {
+    let job = locks.schedule("report").cron(expression, async |tick| {
         ticks
             .lock()
             .unwrap()
@@ -260,7 +263,7 @@ async fn skipped_ticks_are_logged() {
             .events(|event| event.fields.say("skipped ticks") && event.fields.say("held up"))
             .len()
     };
-    spawn(locks.lock("held up").every(MINUTE, succeed));
+    spawn(locks.schedule("held up").every(MINUTE, succeed));
     sleep(MINUTE * 5).await;
     assert_eq!(logged(), 0);
     locks.lock("held up").run(sleep(MINUTE * 3)).await.unwrap();
@@ -271,9 +274,9 @@ async fn skipped_ticks_are_logged() {
 #[tokio::test]
 async fn second_schedule_on_key_is_refused_until_first_has_ended() {
     let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
-    let often = spawn(locks.lock("two schedules").cron("*/5 * * * *", succeed));
+    let often = spawn(locks.schedule("two schedules").cron("*/5 * * * *", succeed));
     tokio::task::yield_now().await;
-    let nightly = || locks.lock("two schedules").cron("0 0 * * *", succeed);
+    let nightly = || locks.schedule("two schedules").cron("0 0 * * *", succeed);
     let error = soon("the refusal", nightly()).await.unwrap_err();
     assert!(
         matches!(error, LockError::InvalidOption { .. }) && error.to_string().contains("its own key"),
@@ -290,8 +293,8 @@ async fn second_schedule_on_key_is_refused_until_first_has_ended() {
 #[tokio::test]
 async fn error_that_ends_schedule_or_worker_is_logged() {
     let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
-    spawn(locks.lock("report").cron("77 * * * *", succeed));
-    spawn(locks.lock("report").every(Duration::from_nanos(77), succeed));
+    spawn(locks.schedule("report").cron("77 * * * *", succeed));
+    spawn(locks.schedule("report").every(Duration::from_nanos(77), succeed));
     spawn(locks.worker().job_ttl(ms(77)).run_until(std::future::pending::<()>()));
     for text in ["77 * * * *", "is 77ns", "`job_ttl` is 77ms"] {
         let is_logged = async || {
@@ -312,8 +315,10 @@ async fn last_failure_of_each_tick_is_logged_with_its_cause_for_every_job() {
     let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
     until_full_hour(&locks).await;
     for (number, attempts) in [2, u32::MAX].repeat(8).into_iter().enumerate() {
-        let request = locks.lock(format!("gives up {number}.")).attempts_per_tick(attempts);
-        spawn(request.every(MINUTE * 60, async |_| {
+        let schedule = locks
+            .schedule(format!("gives up {number}."))
+            .attempts_per_tick(attempts);
+        spawn(schedule.every(MINUTE * 60, async |_| {
             Err(DatabaseFailed(std::io::Error::other("no space left")))
         }));
     }
@@ -359,7 +364,7 @@ async fn long_cron_runs_do_not_overlap() {
     let runs = Count::default();
     let replica = || {
         replica_of("long-cron")
-            .lock("report")
+            .schedule("report")
             .cron("*/5 * * * * *", async |tick| {
                 runs.add();
                 sleep(ms(80_000)).await;
@@ -377,8 +382,8 @@ async fn replicas_run_each_cron_tick_once() {
         let (ticks, began) = (Successes::default(), SystemTime::now());
         let replicas = [fixture.manager(), fixture.another_manager()].map(|locks| {
             let ticks = ticks.clone();
-            let request = locks.lock("report");
-            spawn(request.cron("CRON_TZ=Asia/Kathmandu * * * * * *", move |tick| {
+            let schedule = locks.schedule("report");
+            spawn(schedule.cron("CRON_TZ=Asia/Kathmandu * * * * * *", move |tick| {
                 let millis = tick.duration_since(UNIX_EPOCH).unwrap().as_millis();
                 ticks.0.lock().unwrap().push(millis);
                 succeed(tick)
@@ -404,7 +409,7 @@ async fn invalid_cron_expression_fails_before_any_request() {
         ("CRON_TZ=Europe/Berlin", "minute hour day month weekday"),
         ("0 0 30 2 *", "never occurs"),
     ] {
-        let error = soon(expression, locks.lock("report").cron(expression, succeed))
+        let error = soon(expression, locks.schedule("report").cron(expression, succeed))
             .await
             .unwrap_err();
         assert!(
@@ -420,7 +425,7 @@ async fn failing_replica_does_not_starve_healthy_replica() {
     for fails_after in [Duration::ZERO, ms(50_000), ms(70_000)] {
         let (name, successes) = (format!("starve-{}", fails_after.as_secs()), Successes::default());
         let locks = replica_of(&name);
-        spawn(replica_of(&name).lock("sweep").every(MINUTE, move |_| async move {
+        spawn(replica_of(&name).schedule("sweep").every(MINUTE, move |_| async move {
             sleep(fails_after).await;
             Err("a broken replica")
         }));
@@ -451,7 +456,7 @@ async fn other_callers_do_not_starve_periodic_job() {
 async fn shutdown_lets_current_run_finish_and_records_it() {
     each_backend_or_store(async |fixture| {
         let (locks, gate) = (fixture.manager(), Gate::default());
-        let job = locks.lock("sweep").every(DECADES, async |tick| {
+        let job = locks.schedule("sweep").every(DECADES, async |tick| {
             gate.pass().await;
             succeed(tick).await
         });
@@ -465,7 +470,7 @@ async fn shutdown_lets_current_run_finish_and_records_it() {
         ended.unwrap();
         assert!(fixture.another_manager().forget("sweep").await.unwrap());
         let late = locks
-            .lock("sweep")
+            .schedule("sweep")
             .every(DECADES, async |_| -> Result<(), Infallible> { panic!("a run") });
         soon("a call after the shutdown", late).await.unwrap();
     })
@@ -475,38 +480,22 @@ async fn shutdown_lets_current_run_finish_and_records_it() {
 #[tokio::test]
 async fn invalid_period_or_option_fails_before_any_run() {
     let locks = LockManager::in_memory();
-    let sweep = || locks.lock("sweep");
-    let cases: [(LockRequest, Duration, &str); 13] = [
+    let sweep = || locks.schedule("sweep");
+    let cases = [
         (sweep().attempts_per_tick(0), MINUTE, "attempts_per_tick"),
         (sweep(), Duration::ZERO, "period"),
         (sweep(), Duration::from_micros(1_500), "period"),
         (sweep(), Duration::MAX, "period"),
         (sweep().ttl(ms(1)), MINUTE, "ttl"),
-        (sweep().wait(MINUTE), MINUTE, "wait"),
-        (sweep().shared(), MINUTE, "shared"),
-        (sweep().permits(2), MINUTE, "permits"),
-        (sweep().reentrant(), MINUTE, "reentrant"),
-        (sweep().hold_at_least(MINUTE), MINUTE, "hold_at_least"),
-        (sweep().continue_when_lost(), MINUTE, "continue_when_lost"),
-        (sweep().fingerprint("a"), MINUTE, "fingerprint"),
-        (locks.lock_all(["a", "b"]), MINUTE, "lock_all"),
     ];
-    for (request, period, named) in cases {
-        let error = soon(named, request.every(period, succeed)).await.unwrap_err();
+    for (schedule, period, named) in cases {
+        let error = soon(named, schedule.every(period, succeed)).await.unwrap_err();
         assert!(
             matches!(error, LockError::InvalidOption { option, .. } if option == named),
             "{error}"
         );
     }
-    let error = sweep().attempts_per_tick(3).run(async {}).await.unwrap_err();
-    assert!(matches!(
-        error,
-        LockError::InvalidOption {
-            option: "attempts_per_tick",
-            ..
-        }
-    ));
-    let error = soon("an empty key", locks.lock("").every(MINUTE, succeed)).await;
+    let error = soon("an empty key", locks.schedule("").every(MINUTE, succeed)).await;
     assert!(matches!(error, Err(LockError::InvalidKey { .. })));
 }
 
@@ -517,7 +506,7 @@ async fn interrupted_tick_is_logged_and_repeated_under_new_expression() {
     sleep(MINUTE).await;
     let mut ticks = Vec::new();
     for expression in ["5 * * * *", "50 * * * *"] {
-        let job = locks.lock("interrupted").cron(expression, |tick| {
+        let job = locks.schedule("interrupted").cron(expression, |tick| {
             ticks.push(tick);
             std::future::pending::<Result<(), Infallible>>()
         });

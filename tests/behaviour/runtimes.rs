@@ -142,13 +142,13 @@ fn calls_in_one_poll(locks: &LockManager) {
     block_on(held.extend()).unwrap();
     block_on(held.release()).unwrap();
 
-    let leadership = locks.lock("leader").campaign().unwrap();
+    let leadership = locks.election("leader").campaign().unwrap();
     while !leadership.is_leader() {
         block_on(leadership.changed());
     }
     block_on(leadership.resign());
     let (ran, mut runs) = tokio::sync::mpsc::unbounded_channel();
-    let schedule = locks.lock("report").every(LONG, |_| async { ran.send(()) });
+    let schedule = locks.schedule("report").every(LONG, |_| async { ran.send(()) });
     block_on(select(pin!(schedule), pin!(unconstrained(runs.recv()))));
     block_on(locks.shutdown(TIMEOUT));
 }

@@ -153,7 +153,7 @@ async fn nested_shields_both_wait_for_body() {
 #[tokio::test(start_paused = true)]
 async fn shield_does_not_protect_leader_or_reentrant_call() {
     let shop = Shop::on(&LockManager::in_memory());
-    let leads = async |shop: Shop| shop.locks.lock("order").lead(|_| pending::<()>()).await;
+    let leads = async |shop: Shop| shop.locks.election("order").lead(|_| pending::<()>()).await;
     assert_eq!(hang_up(&shop, Duration::ZERO, leads).await, ["dropped"]);
 
     let shop = Shop::on(&shop.locks);
@@ -224,7 +224,7 @@ async fn unshielded_cancellation_warns_once_per_minute_per_function() {
     cancel("hung up on, too").await;
     assert_eq!(warnings("hung up on, too"), 1);
 
-    let leader = locks.lock("order").name("no accident").lead(|_| pending::<()>());
+    let leader = locks.election("order").name("no accident").lead(|_| pending::<()>());
     timeout(SECOND, leader).await.unwrap_err();
     let _guard = locks.lock("order").name("no accident").acquire().await.unwrap();
     cancel("no accident").await;

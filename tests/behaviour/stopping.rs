@@ -90,8 +90,14 @@ impl Case {
         match self.work {
             Work::Call => request.run(self.body(&locks)).await?,
             Work::Once => request.run_once(LONG, self.body(&locks)).await?,
-            Work::Tick => request.attempts_per_tick(1).every(DECADES, |_| self.body(&locks)).await,
-            Work::Leader => request.lead(|_| self.body(&locks)).await?,
+            Work::Tick => {
+                locks
+                    .schedule(&self.name)
+                    .attempts_per_tick(1)
+                    .every(DECADES, |_| self.body(&locks))
+                    .await
+            }
+            Work::Leader => locks.election(&self.name).lead(|_| self.body(&locks)).await?,
             Work::Job => {
                 let grace = if self.stop == Stop::WorkerGrace { ms(20) } else { LONG };
                 let worker = locks.worker().state((Arc::clone(&self), locks.clone())).grace(grace);
@@ -269,7 +275,7 @@ async fn tick_that_fails_because_of_shutdown_uses_no_attempt() {
     let (fixture, gate) = (Fixture::memory().await, Gate::default());
     for locks in [fixture.manager(), fixture.another_manager()] {
         let started = gate.clone();
-        let schedule = spawn(locks.lock("sweep").attempts_per_tick(1).every(DECADES, move |_| {
+        let schedule = spawn(locks.schedule("sweep").attempts_per_tick(1).every(DECADES, move |_| {
             started.signal();
             let lease = current_lease();
             tokio::task::block_in_place(|| Handle::current().block_on(lease.lost()));
@@ -286,7 +292,7 @@ async fn closure_is_told_when_its_leader_returns() {
     let locks = LockManager::in_memory();
     let until_lost = || Handle::current().block_on(soon("the end", current_lease().lost()));
     let leader = locks
-        .lock("leader")
+        .election("leader")
         .lead(|_| std::future::ready(spawn_blocking(until_lost)));
     assert_eq!(leader.await.unwrap().await.unwrap(), LostReason::Shutdown);
     assert!(!held(&locks, "leader").await);
@@ -297,14 +303,14 @@ async fn failure_during_grace_uses_attempt_unless_shutdown_has_refused_call() {
     for (inner, expected_runs) in [("nested", 1), ("spawned", 2), ("leader", 2)] {
         let (fixture, runs) = (Fixture::memory().await, Count::default());
         for locks in [fixture.manager(), fixture.another_manager()] {
-            let schedule = locks.lock("sweep").attempts_per_tick(1).every(DECADES, async |_| {
+            let schedule = locks.schedule("sweep").attempts_per_tick(1).every(DECADES, async |_| {
                 runs.add();
                 tokio::time::sleep(ms(200)).await;
                 let request = locks.lock("inner");
                 match inner {
                     "nested" => request.run(async {}).await?,
                     "spawned" => spawn(request.run(async {})).await.unwrap()?,
-                    _ => request.lead(|_| async {}).await?,
+                    _ => locks.election("inner").lead(|_| async {}).await?,
                 }
                 Err::<(), _>(LockError::unavailable("its own error"))
             });
@@ -371,7 +377,7 @@ impl Neighbours {
             started: Gate::default(),
             refused: Gate::default(),
         });
-        let schedule = |locks: &LockManager| locks.lock("neighbours").attempts_per_tick(1);
+        let schedule = |locks: &LockManager| locks.schedule("neighbours").attempts_per_tick(1);
         let run = async {
             if work == Work::Tick {
                 return schedule(&locks).every(DECADES, |_| neighbours.run()).await;

@@ -84,7 +84,7 @@ async fn leader_standby_guard_and_limited_body_do_not_warn() {
     let _subscriber = set_default(traces.clone());
     let locks = LockManager::in_memory();
     for _ in 0..2 {
-        spawn(locks.lock("feed").lead(|_| pending::<()>()));
+        spawn(locks.election("feed").lead(|_| pending::<()>()));
     }
     let _guard = locks.lock("guard").acquire().await.unwrap();
     import(&locks).await.unwrap();
@@ -274,7 +274,7 @@ async fn nested_compensation_warns_in_schedule() {
     let _subscriber = set_default(traces.clone());
     let locks = LockManager::in_memory();
     let tick = |_| reserve(locks.clone(), Count::default(), ms(1));
-    poll_until(locks.lock("sweep").every(MINUTE, tick), sleep(MINUTE * 3)).await;
+    poll_until(locks.schedule("sweep").every(MINUTE, tick), sleep(MINUTE * 3)).await;
     assert_warnings(&traces, "lock_runtime::nested_compensation", 1, "reserve");
 }
 

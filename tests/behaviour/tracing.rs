@@ -151,7 +151,7 @@ async fn successful_call_logs_no_warning() {
 async fn leader_has_no_span_and_its_events_have_the_key() {
     let (traces, locks) = (Traces::of_process(), LockManager::in_memory());
     let leading = locks
-        .lock("unspanned:lead")
+        .election("unspanned:lead")
         .lead(|_| async { tracing::info!("a step of the leader") });
     leading.await.unwrap();
     assert!(
@@ -160,7 +160,13 @@ async fn leader_has_no_span_and_its_events_have_the_key() {
             .is_empty()
     );
 
-    let campaign = || locks.lock("unspanned:campaign").renew_every(ms(10)).campaign().unwrap();
+    let campaign = || {
+        locks
+            .election("unspanned:campaign")
+            .renew_every(ms(10))
+            .campaign()
+            .unwrap()
+    };
     let leadership = tracing::info_span!("startup").in_scope(campaign);
     assert!(leadership.changed().await);
     locks.force_release("unspanned:campaign").await.unwrap();

@@ -8,7 +8,7 @@ use lock_tests::{
 use tokio::time::sleep;
 
 fn standby(locks: &LockManager) -> Leadership {
-    locks.lock("leader").backoff(LONG, LONG).campaign().unwrap()
+    locks.election("leader").backoff(LONG, LONG).campaign().unwrap()
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn standby_takes_over_from_behind_dead_standby() {
             // Without renewal, a release only reserves the lock for it.
             let dead = fixture
                 .another_manager()
-                .lock("leader")
+                .election("leader")
                 .never_renew()
                 .backoff(LONG, LONG);
             let mut dead = Box::pin(dead.lead(|_| async {}));
@@ -93,7 +93,7 @@ async fn standby_polls_for_call_that_waits_behind_it() {
     let fixture = Fixture::redis().await;
     let (locks, server) = (fixture.manager(), fixture.server().unwrap());
     server.cli(&["SET", "lock:leader", "another library"]);
-    lock_tests::spawn(locks.lock("leader").backoff(LONG, LONG).lead(|_| async {}));
+    lock_tests::spawn(locks.election("leader").backoff(LONG, LONG).lead(|_| async {}));
     until_waited_for(locks, "leader").await;
     sleep(ms(200)).await;
     let mut call = Box::pin(locks.lock("leader").wait_forever().run(async {}));
@@ -121,7 +121,7 @@ async fn default_standby_sleeps_and_finds_unannounced_release(backend: Backend) 
     let standby = LockManager::connect(proxy.url())
         .await
         .unwrap()
-        .lock("leader")
+        .election("leader")
         .campaign()
         .unwrap();
     until_waited_for(fixture.manager(), "leader").await;
@@ -140,16 +140,20 @@ async fn replica_sleeps_during_tick_and_is_told_of_its_failure(backend: Backend)
         lock_tests::common::Gate::default(),
         tokio::sync::mpsc::unbounded_channel(),
     );
-    let failing = fixture.manager().lock("report").ttl(LONG).every(decades, |_| async {
-        gate.pass().await;
-        Err("no disk")
-    });
+    let failing = fixture
+        .manager()
+        .schedule("report")
+        .ttl(LONG)
+        .every(decades, |_| async {
+            gate.pass().await;
+            Err("no disk")
+        });
     let mut failing = Box::pin(failing);
     poll_until(&mut failing, gate.entered()).await;
     spawn(
         fixture
             .another_manager()
-            .lock("report")
+            .schedule("report")
             .every(decades, move |_| std::future::ready(sender.send(()))),
     );
     until_asleep(proxy, "report").await;

@@ -51,12 +51,12 @@ async fn standby_leads_within_three_round_trips_of_resign() {
         let fixture = Fixture::remote(topology, rtt).await;
         let first = fixture
             .manager()
-            .lock("controller")
+            .election("controller")
             .renew_every(rtt * 2)
             .campaign()
             .unwrap();
         assert!(soon("an election", first.changed()).await);
-        let second = fixture.another_manager().lock("controller").campaign().unwrap();
+        let second = fixture.another_manager().election("controller").campaign().unwrap();
         until_waited_for(fixture.another_manager(), "controller").await;
         // Gives the standby time to subscribe.
         until_renewed(&first.lease().unwrap()).await;
@@ -128,7 +128,7 @@ async fn periodic_ticks_run_once_and_in_order_on_every_topology() {
         let [first, _, _] = replicas.map(|locks| {
             let ticks = Arc::clone(&ticks);
             // A run takes five round trips, so a duplicate run would fit into the period.
-            spawn(locks.lock("sweep").every(ms(600), move |tick| {
+            spawn(locks.schedule("sweep").every(ms(600), move |tick| {
                 ticks.lock().unwrap().push(tick);
                 async { Ok::<_, Infallible>(()) }
             }))

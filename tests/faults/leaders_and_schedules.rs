@@ -24,8 +24,8 @@ async fn leader_resumes_after_each_outage(backend: Backend) {
     let locks = LockManager::builder().url(server.url()).connect_lazy().unwrap();
     let (began, mut leases) = unbounded_channel();
     let leading = spawn(async move {
-        let request = locks.lock("projector").ttl(Duration::from_secs(3));
-        let lead = request.lead(|lease| {
+        let election = locks.election("projector").ttl(Duration::from_secs(3));
+        let lead = election.lead(|lease| {
             began.send(lease).unwrap();
             pending::<()>()
         });
@@ -48,7 +48,7 @@ async fn standby_keeps_campaigning_while_logins_are_refused() {
     server.user("app", "secret", &["+@all", "~*", "&*"]);
     server.cli(&["ACL", "SETUSER", "app", "off"]);
     let locks = LockManager::connect_lazy(server.url_with("app:secret@", "")).unwrap();
-    let leading = spawn(locks.lock("refused standby").lead(async |_| "led"));
+    let leading = spawn(locks.election("refused standby").lead(async |_| "led"));
     let is_warning = |event: &lock_tests::traces::Traced| event.is_warning() && event.fields.say("refused standby");
     lock_tests::eventually("a warning", TIMEOUT, async || !traces.events(is_warning).is_empty()).await;
     server.cli(&["ACL", "SETUSER", "app", "on"]);
@@ -68,7 +68,11 @@ async fn partitioned_leader_steps_down_before_next_one_leads() {
             let locks = LockManager::connect(&url).await.unwrap();
             (
                 proxy,
-                locks.lock("controller").ttl(Duration::from_secs(2)).campaign().unwrap(),
+                locks
+                    .election("controller")
+                    .ttl(Duration::from_secs(2))
+                    .campaign()
+                    .unwrap(),
             )
         };
         let replicas = [replica().await, replica().await];
@@ -92,7 +96,7 @@ async fn partitioned_leader_steps_down_before_next_one_leads() {
 async fn tick_success_is_recorded_after_outage_without_rerun(backend: Backend) {
     let (server, proxy, locks) = behind_proxy(backend).await;
     let mut runs = 0;
-    let job = locks.lock("sweep").every(Duration::from_secs(1_000_000_000), |_| {
+    let job = locks.schedule("sweep").every(Duration::from_secs(1_000_000_000), |_| {
         runs += 1;
         proxy.refuse(true);
         proxy.cut();
@@ -118,7 +122,7 @@ async fn success_with_future_timestamp_blocks_ticks_and_warns() {
     let job = |period| {
         let began = began.clone();
         let run = move |tick| std::future::ready(began.send(tick));
-        spawn(locks.lock("clock").every(period, run))
+        spawn(locks.schedule("clock").every(period, run))
     };
     let first = job(Duration::from_secs(1_000_000_000));
     within(TIMEOUT, "a run", runs.recv()).await;
@@ -142,15 +146,17 @@ async fn success_with_future_timestamp_blocks_ticks_and_warns() {
 async fn outage_logs_few_warnings_for_many_periodic_jobs(backend: Backend) {
     let ((mut server, locks), traces) = (connected(backend).await, lock_tests::traces::Traces::of_process());
     let prefix = format!("crowd:{backend:?}:");
-    let request = |number| locks.lock(format!("{prefix}{number}")).ttl(Duration::from_secs(2));
+    let key = |number| format!("{prefix}{number}");
+    let ttl = Duration::from_secs(2);
     let mut guards = Vec::new();
     for number in 0..200 {
-        guards.push(request(number).acquire().await.unwrap());
+        guards.push(locks.lock(key(number)).ttl(ttl).acquire().await.unwrap());
     }
     server.kill();
     // Only now, because their polls would overload a busy machine, and each failed tick is logged.
     for number in 0..200 {
-        spawn(request(number).every(Duration::from_secs(1), async |_| Ok::<_, Infallible>(())));
+        let schedule = locks.schedule(key(number)).ttl(ttl);
+        spawn(schedule.every(Duration::from_secs(1), async |_| Ok::<_, Infallible>(())));
     }
     let warnings =
         |text| traces.events(|event| event.is_warning() && event.fields.say(&prefix) && event.fields.say(text));
@@ -168,7 +174,7 @@ async fn attempt_recorded_during_shutdown_still_runs() {
     proxy.freeze_after_the(3, ":attempt:");
     let mut runs = 0;
     let job = locks
-        .lock("sweep")
+        .schedule("sweep")
         .attempts_per_tick(1)
         .every(Duration::from_secs(1_000_000_000), |_| {
             runs += 1;
@@ -186,7 +192,7 @@ async fn attempt_recorded_during_shutdown_still_runs() {
 async fn tick_is_retried_after_error_panic_and_lost_lease() {
     each_backend(async |fixture| {
         let (locks, runs, gate) = (fixture.manager().clone(), Count::default(), Gate::default());
-        let job = locks.lock("sweep").renew_every(ms(50)).every(DECADES, async |_| {
+        let job = locks.schedule("sweep").renew_every(ms(50)).every(DECADES, async |_| {
             runs.add();
             match runs.get() {
                 1 => Err("no space left"),
@@ -219,7 +225,7 @@ async fn crashed_attempts_back_off_and_are_limited_across_replicas() {
         // Dropping the job in the middle of a run simulates a crash.
         let crashes = async |locks: &LockManager| {
             let gate = Gate::default();
-            let job = locks.lock("sweep").attempts_per_tick(2).every(DECADES, async |_| {
+            let job = locks.schedule("sweep").attempts_per_tick(2).every(DECADES, async |_| {
                 gate.signal();
                 pending::<Result<(), Infallible>>().await
             });

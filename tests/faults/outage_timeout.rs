@@ -59,7 +59,7 @@ async fn outage_timeout_ends_waiter_but_not_standby(backend: Backend) {
         let waiters = async || locks.inspect("a").await.unwrap().unwrap().waiters() == count;
         eventually("the calls wait", TIMEOUT, waiters).await;
     };
-    let standby = tokio::spawn(locks.lock("a").lead(async |_| ()));
+    let standby = tokio::spawn(locks.election("a").lead(async |_| ()));
     until_waiting(1).await;
     let waiter = tokio::spawn(locks.lock("a").wait(LONG).acquire());
     until_waiting(2).await;

@@ -214,12 +214,12 @@ async fn commands_in_permission_error_suffice_for_results_schedules_and_leaders(
     assert!(locks.forget("payment").await.unwrap());
     let (sender, mut ticks) = tokio::sync::mpsc::unbounded_channel();
     let run = move |tick| std::future::ready(sender.send(tick));
-    let schedule = spawn(locks.lock("sweep").every(ms(100), run));
+    let schedule = spawn(locks.schedule("sweep").every(ms(100), run));
     for _ in 0..2 {
         within(TIMEOUT, "a tick", ticks.recv()).await.unwrap();
     }
     schedule.abort();
-    locks.lock("feed").lead(|_| async {}).await.unwrap();
+    locks.election("feed").lead(|_| async {}).await.unwrap();
     assert_nothing_denied(&server);
 }
 

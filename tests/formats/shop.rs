@@ -80,7 +80,13 @@ pub(crate) async fn read_lock(locks: &LockManager) {
 
 async fn write_modes(locks: &LockManager) -> [LockGuard; 3] {
     let lock = |key| locks.lock(key).name("pack").ttl(LONG);
-    tokio::spawn(lock("leader").lead(|_| pending::<()>()));
+    tokio::spawn(
+        locks
+            .election("leader")
+            .name("pack")
+            .ttl(LONG)
+            .lead(|_| pending::<()>()),
+    );
     [
         lock("prices").shared().acquire().await.unwrap(),
         lock("printers").permits(2).acquire().await.unwrap(),
@@ -162,12 +168,16 @@ pub(crate) fn write_schedules(locks: &LockManager) {
     for (key, result) in [("sweep", Ok(())), ("report", Err("no paper"))] {
         tokio::spawn(
             locks
-                .lock(key)
+                .schedule(key)
                 .attempts_per_tick(1)
                 .every(PERIOD, move |_| ready(result)),
         );
     }
-    tokio::spawn(locks.lock("leap").cron("0 3 29 2 *", |_| ready(Ok::<_, LockError>(()))));
+    tokio::spawn(
+        locks
+            .schedule("leap")
+            .cron("0 3 29 2 *", |_| ready(Ok::<_, LockError>(()))),
+    );
 }
 
 /// One schedule has succeeded, one has no attempt left, and one has missed a tick since it began.
@@ -178,12 +188,12 @@ pub(crate) async fn read_schedules(locks: &LockManager) {
         ready(Ok::<_, LockError>(()))
     };
     let schedules = futures_util::future::try_join3(
-        locks.lock("sweep").every(PERIOD, |_| run(&repeated)),
+        locks.schedule("sweep").every(PERIOD, |_| run(&repeated)),
         locks
-            .lock("report")
+            .schedule("report")
             .attempts_per_tick(1)
             .every(PERIOD, |_| run(&repeated)),
-        locks.lock("leap").cron("0 3 29 2 *", |_| run(&caught_up)),
+        locks.schedule("leap").cron("0 3 29 2 *", |_| run(&caught_up)),
     );
     let has_ended = async || caught_up.get() == 1 && can_acquire(locks, "leap").await;
     poll_until(schedules, eventually("the missed tick runs", TIMEOUT, has_ended)).await;

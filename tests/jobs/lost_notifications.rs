@@ -5,8 +5,8 @@ use std::future::ready;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lock_runtime::LockManager;
 use lock_runtime::jobs::JobOutcome;
-use lock_runtime::{LockManager, LockRequest};
 use lock_tests::common::{Gate, LONG};
 use lock_tests::{
     Backend, Fixture, Proxy, RedisServer, Server, TIMEOUT, Topology, eventually, on_each_server, poll_until, spawn,
@@ -45,9 +45,9 @@ impl Setup {
 
     /// Lets two replicas hold a lock in turn, for ever. Each releases it 2 s after a poll of the
     /// deaf replica, so that a sleeper's next poll does not find its turn by chance.
-    async fn keep_busy(&self, key: &str, request: impl Fn(&LockManager) -> LockRequest) {
+    async fn keep_busy(&self, key: &str) {
         let managers = [self.healthy.manager(), self.healthy.another_manager()];
-        let mut guard = request(managers[0]).ttl(LONG).acquire().await.unwrap();
+        let mut guard = managers[0].lock(key).ttl(LONG).acquire().await.unwrap();
         let polls = || self.proxy.requests_with(key);
         for next in managers.into_iter().cycle().skip(1) {
             let before = polls();
@@ -56,20 +56,15 @@ impl Setup {
                 sleep(ms(2_000)).await;
                 guard.release().await.unwrap();
             };
-            guard = tokio::join!(request(next).ttl(LONG).wait(LONG).acquire(), release)
+            guard = tokio::join!(next.lock(key).ttl(LONG).wait(LONG).acquire(), release)
                 .0
                 .unwrap();
         }
     }
 
-    async fn until_held(&self, key: &str, holders: u64) {
+    async fn until_held(&self, key: &str) {
         eventually("the lock is busy", TIMEOUT, async || {
-            self.healthy
-                .manager()
-                .inspect(key)
-                .await
-                .unwrap()
-                .is_some_and(|lock| lock.shared_by() == holders)
+            self.healthy.manager().inspect(key).await.unwrap().is_some()
         })
         .await;
     }
@@ -81,7 +76,7 @@ async fn job_gets_its_turn_on_key_that_is_always_busy(backend: Backend) {
     let (setup, key) = (Setup::on(backend).await, key(1));
     let (shop, queue) = (Shop::new(setup.healthy.manager()), setup.deaf.queue());
     let job = async {
-        setup.until_held(&key, 1).await;
+        setup.until_held(&key).await;
         let job_id = setup
             .healthy
             .manager()
@@ -94,24 +89,25 @@ async fn job_gets_its_turn_on_key_that_is_always_busy(backend: Backend) {
             JobOutcome::Done
         );
     };
-    poll_until(setup.keep_busy(&key, |locks| locks.lock(&key)), job).await;
+    poll_until(setup.keep_busy(&key), job).await;
     assert!(setup.proxy.lost_replies() > 0);
 }
 
-/// With two permits, each refusal names the same holder.
 #[on_each_server]
 #[tokio::test]
-async fn standby_gets_its_turn_on_permit_that_is_always_busy(backend: Backend) {
+async fn standby_gets_its_turn_on_key_that_is_always_busy(backend: Backend) {
     let setup = Setup::on(backend).await;
-    let request = |locks: &LockManager| locks.lock("leader").permits(2);
-    let _oldest = request(setup.healthy.manager()).ttl(LONG).acquire().await.unwrap();
     let standby = async {
-        setup.until_held("leader", 2).await;
-        within(LIMIT, "the leadership", request(&setup.deaf).lead(|_| async {}))
-            .await
-            .unwrap();
+        setup.until_held("leader").await;
+        within(
+            LIMIT,
+            "the leadership",
+            setup.deaf.election("leader").lead(|_| async {}),
+        )
+        .await
+        .unwrap();
     };
-    poll_until(setup.keep_busy("leader", request), standby).await;
+    poll_until(setup.keep_busy("leader"), standby).await;
     assert!(setup.proxy.lost_replies() > 0);
 }
 
@@ -119,7 +115,7 @@ async fn standby_gets_its_turn_on_permit_that_is_always_busy(backend: Backend) {
 #[tokio::test]
 async fn interrupted_tick_is_taken_over(backend: Backend) {
     let (setup, gate, decades) = (Setup::on(backend).await, Gate::default(), ms(40 * 365 * 86_400_000));
-    let first = setup.healthy.manager().lock("report").ttl(LONG);
+    let first = setup.healthy.manager().schedule("report").ttl(LONG);
     let mut first = Box::pin(first.every(decades, |_| async {
         gate.pass().await;
         Err("no disk")
@@ -129,7 +125,7 @@ async fn interrupted_tick_is_taken_over(backend: Backend) {
     spawn(
         setup
             .deaf
-            .lock("report")
+            .schedule("report")
             .every(decades, move |_| ready(sender.send(()))),
     );
     until_quiet(std::slice::from_ref(&setup.proxy)).await;
@@ -152,7 +148,7 @@ async fn until_quiet(proxies: &[Proxy]) {
 /// The standby never polls, so only a new subscription tells it of the release.
 async fn assert_subscription_is_replaced(locks: &LockManager, other: &LockManager, proxies: &[Proxy]) {
     let leader = other.lock("leader").ttl(LONG).acquire().await.unwrap();
-    let standby = locks.lock("leader").backoff(LONG, LONG).campaign().unwrap();
+    let standby = locks.election("leader").backoff(LONG, LONG).campaign().unwrap();
     until_waited_for(other, "leader").await;
     let sent = |text| proxies.iter().map(|proxy| proxy.requests_with(text)).sum::<usize>();
     until_quiet(proxies).await;

@@ -95,7 +95,7 @@ async fn waiters_sleep_until_release_or_expiry() {
 async fn schedule_sleeps_until_next_tick() {
     let locks = LockManager::in_memory();
     let (ran, mut runs) = tokio::sync::mpsc::unbounded_channel();
-    let schedule = spawn(locks.lock("report").every(MONTH, move |_| {
+    let schedule = spawn(locks.schedule("report").every(MONTH, move |_| {
         ran.send(()).unwrap();
         async { Ok::<_, LockError>(()) }
     }));

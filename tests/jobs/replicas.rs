@@ -35,12 +35,12 @@ impl Replica {
         let daily = |key: u8| {
             spawn(
                 locks
-                    .lock(key.to_string())
+                    .schedule(key.to_string())
                     .every(DAY, |_| async { Ok::<_, LockError>(()) }),
             )
         };
         let mut tasks: Vec<_> = (0..10).map(daily).collect();
-        tasks.push(spawn(locks.lock("leader").lead(|_| pending())));
+        tasks.push(spawn(locks.election("leader").lead(|_| pending())));
         tasks.push(spawn(shop.worker(&locks).run_until(pending::<()>())));
         Self { locks, guard, tasks }
     }

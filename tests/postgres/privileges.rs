@@ -71,7 +71,7 @@ async fn use_everything(url: &str) {
     let recorded = eventually("the schedule's record", TIMEOUT, async || {
         application.query_one(records, &[]).await.unwrap().get::<_, i64>(0) > 0
     });
-    let schedule = locks.lock("report").every(SECOND, async |_| Ok::<_, LockError>(()));
+    let schedule = locks.schedule("report").every(SECOND, async |_| Ok::<_, LockError>(()));
     poll_until(&mut Box::pin(schedule), recorded).await;
 }
 

@@ -115,7 +115,7 @@ async fn notifications_url_that_delivers_nothing_is_reported_and_not_used() {
     for (url, notifications_url) in [(&pooled, &pooled), (&pooled, &other_database.url()), (&direct, &pooled)] {
         let builder = LockManager::builder().url(url).notifications_url(notifications_url);
         let (locks, before) = (builder.connect().await.unwrap(), warnings());
-        let standby = locks.lock("leader").campaign().unwrap();
+        let standby = locks.election("leader").campaign().unwrap();
         eventually("the warning", TIMEOUT, async || warnings() > before).await;
         // It may rely on notifications only if the main URL delivers them.
         let is_asleep = if *url == direct { "t" } else { "f" };

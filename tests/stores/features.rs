@@ -33,9 +33,8 @@ async fn unsupported_features_fail_before_any_request() {
         locks.lock("a").shared().acquire().await.unwrap_err(),
         locks.lock("a").permits(2).acquire().await.unwrap_err(),
         locks.lock_all(["a", "b"]).acquire().await.unwrap_err(),
-        locks.lock_all(["a", "b"]).campaign().unwrap_err(),
         locks
-            .lock("a")
+            .schedule("a")
             .every(LONG, async |_| Ok::<_, LockError>(()))
             .await
             .unwrap_err(),
@@ -123,9 +122,9 @@ async fn multi_key_call_gets_all_keys_or_none() {
 #[tokio::test]
 async fn standby_leads_after_leader_resigns() {
     let store = TestStore::default();
-    let first = manager(&store).await.lock("leader").campaign().unwrap();
+    let first = manager(&store).await.election("leader").campaign().unwrap();
     assert!(first.changed().await);
-    let second = manager(&store).await.lock("leader").campaign().unwrap();
+    let second = manager(&store).await.election("leader").campaign().unwrap();
     eventually("the standby polls", LONG, async || store.count(Method::Acquire) > 3).await;
     assert!(!second.is_leader());
     first.resign().await;
@@ -137,7 +136,7 @@ async fn leader_reenters_its_lock_and_leads_again_after_loss() {
     let store = TestStore::default();
     let locks = manager(&store).await;
     let mut fences = Vec::new();
-    let leads = locks.lock("a").ttl(ms(3_000)).lead(|lease| {
+    let leads = locks.election("a").ttl(ms(3_000)).lead(|lease| {
         fences.push(lease.fence());
         let (locks, store, is_first_term) = (locks.clone(), store.clone(), fences.len() == 1);
         async move {

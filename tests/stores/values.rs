@@ -88,7 +88,7 @@ async fn tick_follows_clock_of_store_and_one_in_future_is_logged() {
         gate.pass().await;
         Ok::<_, LockError>(())
     };
-    poll_until(locks.lock("skewed").every(ms(1_000), &early), gate.entered()).await;
+    poll_until(locks.schedule("skewed").every(ms(1_000), &early), gate.entered()).await;
     store.0.state().clock_offset = Duration::ZERO;
     let warned = async || {
         !traces
@@ -96,7 +96,7 @@ async fn tick_follows_clock_of_store_and_one_in_future_is_logged() {
             .is_empty()
     };
     poll_until(
-        locks.lock("skewed").every(ms(1_000), &early),
+        locks.schedule("skewed").every(ms(1_000), &early),
         eventually("the warning", TIMEOUT, warned),
     )
     .await;

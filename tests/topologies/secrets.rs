@@ -208,9 +208,9 @@ async fn redact_keys_hides_keys_in_logged_errors() {
         .await
         .unwrap();
     server.cli(&["LPUSH", &format!("lock:{KEY}"), "other data"]);
-    let _campaign = locks.lock_all(["ward", KEY]).campaign().unwrap();
+    let _campaign = locks.election(KEY).campaign().unwrap();
     let schedule = locks
-        .lock("rounds")
+        .schedule("rounds")
         .attempts_per_tick(2)
         .every(LONG * 1_000_000, |_| locks.lock(KEY).run(async {}));
     let invalid = locks.lock(KEY).ttl(Duration::ZERO).acquire().await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Compile-fail tests: each misuse of the attribute in `err` must cause the recorded error. The valid
+//! Compile-fail tests: each misuse of the API in `err` must cause the recorded error. The valid
 //! uses in `ok` are compiled into the suite `shapes`. `cargo xtask ui --bless` records new messages.
 
 #![allow(clippy::expect_used, reason = "a test may")]

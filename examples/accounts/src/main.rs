@@ -98,10 +98,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     migrate(&pool).await?;
 
     let (minute, job_pool) = (Duration::from_secs(60), pool.clone());
-    let totals = locks.lock("totals").ttl(Duration::from_secs(10));
+    let totals = locks.schedule("totals").ttl(Duration::from_secs(10));
     let totals = tokio::spawn(totals.every(minute, move |tick| record_total(job_pool.clone(), tick)));
 
-    let leadership = locks.lock("leader").ttl(Duration::from_secs(10)).campaign()?;
+    let leadership = locks.election("leader").ttl(Duration::from_secs(10)).campaign()?;
     let observer = leadership.clone();
     let role = async move || if observer.is_leader() { "leader\n" } else { "standby\n" };
 

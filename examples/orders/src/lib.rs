@@ -51,7 +51,7 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     let mut tasks = JoinSet::new();
     tasks.spawn(locks.worker().state(shop.clone()).run());
     // One replica runs each tick.
-    let heartbeat = locks.lock("heartbeat").name("heartbeat");
+    let heartbeat = locks.schedule("heartbeat").name("heartbeat");
     tasks.spawn(heartbeat.every(HEARTBEAT, async |tick| {
         println!("a replica is up at {tick:?}");
         Ok::<_, Infallible>(())

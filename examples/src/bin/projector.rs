@@ -52,7 +52,7 @@ async fn project(replica: &Replica, lease: Lease) {
 
 /// The main task of each replica.
 async fn run(replica: &Replica) -> Result<(), LockError> {
-    let projector = replica.locks.lock("projector").name("projector");
+    let projector = replica.locks.election("projector").name("projector");
     match projector.lead(|lease| project(replica, lease)).await {
         Err(LockError::ShutDown { .. }) => {
             replica.says("stops; another one leads");

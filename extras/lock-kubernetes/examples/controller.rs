@@ -19,7 +19,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let store = LeaseStore::new(client.clone(), kube::Client::send, client.default_namespace());
     // With the empty namespace, the key is the name of the Lease.
     let locks = LockManager::builder().store(store).namespace("").connect().await?;
-    let leadership = locks.lock("my-controller").ttl(Duration::from_secs(15)).campaign()?;
+    let leadership = locks
+        .election("my-controller")
+        .ttl(Duration::from_secs(15))
+        .campaign()?;
 
     let control = async {
         loop {

@@ -76,7 +76,7 @@ async fn contend(log: &str, url: &str) {
         }
     };
     let ticks = locks
-        .lock("report")
+        .schedule("report")
         .ttl(TTL)
         .every(SECOND, async |_| work().await.map(drop));
     tokio::select! {

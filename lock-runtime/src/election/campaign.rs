@@ -9,6 +9,7 @@ use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber;
 
+use super::builder::Election;
 use crate::candidate::{Candidate, until_shutdown};
 use crate::context::ManagerContext;
 use crate::error::LockError;
@@ -18,12 +19,11 @@ use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release::PendingRelease;
 use crate::options::{CallOptions, Caller};
-use crate::request::LockRequest;
 use crate::sync::Mutex;
 use crate::telemetry::redaction::shown_error;
 
-impl LockRequest {
-    /// Leader election: campaigns for the lock in the background, and returns at once. Use it if
+impl Election {
+    /// Campaigns for the lock in the background, and returns at once. Use it if
     /// several parts of a service need to know whether this replica is the leader. To run a single
     /// future on the leader, use [`lead`](Self::lead).
     ///
@@ -35,7 +35,7 @@ impl LockRequest {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), lock_runtime::LockError> {
     /// # let locks = lock_runtime::LockManager::in_memory();
-    /// let leadership = locks.lock("controller").campaign()?;
+    /// let leadership = locks.election("controller").campaign()?;
     /// while !leadership.changed().await {}
     /// assert!(leadership.is_leader());
     /// leadership.resign().await;
@@ -45,25 +45,13 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidOption`] if [`wait`](Self::wait), [`shared`](Self::shared),
-    ///   [`permits`](Self::permits) above 1 or [`continue_when_lost`](Self::continue_when_lost) is
-    ///   set. They do not apply to leader election.
-    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`] and
-    ///   [`LockError::ShutDown`], as for [`acquire`](Self::acquire).
+    /// [`LockError::InvalidKey`], [`LockError::InvalidOption`] and [`LockError::ShutDown`], as for
+    /// [`acquire`](crate::LockRequest::acquire).
     ///
     /// Later errors of the backend are logged as warnings, and the campaign retries.
     pub fn campaign(self) -> Result<Leadership, LockError> {
-        let (manager, keys, options) = self.without_result()?;
-        let mut options = options.lead(keys.first())?;
-        if options.permits == Some(1) {
-            options.permits = None;
-        }
-        if options.shared || options.permits > Some(1) {
-            let option = if options.shared { "shared" } else { "permits" };
-            let reason = format!("`campaign` elects only one leader; remove `{option}`");
-            return Err(LockError::invalid_option(Some(keys.first()), option, reason));
-        }
-        let candidate = Candidate::new(manager, keys, &options)?;
+        let Self { manager, key, options } = self;
+        let candidate = Candidate::new(manager, key, &options)?;
         if candidate.context().is_closed_to(Caller::Outside) {
             let key = Some(candidate.key().clone());
             return Err(refusals::refuse(candidate.context(), key));
@@ -85,7 +73,7 @@ impl LockRequest {
     }
 }
 
-/// Tells whether this replica is the leader. [`LockRequest::campaign`] returns it.
+/// Tells whether this replica is the leader. [`Election::campaign`] returns it.
 ///
 /// Cheap to clone, and `Send + Sync`. All clones share one campaign, which ends when the last clone
 /// is dropped. The lock is then released in the background, as for a
@@ -184,7 +172,7 @@ impl Leadership {
 
     /// Ends the campaign for all clones. If this replica holds the lock, releases it and waits for
     /// the backend's reply, so that another replica takes over at once. To become a candidate
-    /// again, call [`campaign`](LockRequest::campaign) again.
+    /// again, call [`campaign`](Election::campaign) again.
     ///
     /// A release that fails is retried in the background until the ttl expires.
     ///

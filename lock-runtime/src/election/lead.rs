@@ -3,14 +3,14 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use super::builder::Election;
 use crate::candidate::{Candidate, until_shutdown};
 use crate::error::LockError;
 use crate::hold::{body, nesting, refusals};
 use crate::lease::Lease;
-use crate::request::LockRequest;
 
-impl LockRequest {
-    /// Leader election: runs `work` on one replica at a time. Use it for long-running work, such as
+impl Election {
+    /// Runs `work` on one replica at a time. Use it for long-running work, such as
     /// a projection, a scheduler, or a loop that polls a feed.
     ///
     /// Waits without a limit until this replica holds the lock, even while the backend is
@@ -27,7 +27,7 @@ impl LockRequest {
     /// # async fn project(_lease: &lock_runtime::Lease) {}
     /// # async fn example(locks: lock_runtime::LockManager) {
     /// let leading = tokio::spawn(async move {
-    ///     let leads = locks.lock("projector").lead(|lease| async move {
+    ///     let leads = locks.election("projector").lead(|lease| async move {
     ///         loop {
     ///             project(&lease).await; // one step; `lease.fence()` protects what it writes
     ///         }
@@ -43,21 +43,16 @@ impl LockRequest {
     /// - [`LockError::ShutDown`] as soon as [`shutdown`](crate::LockManager::shutdown) begins. A
     ///   leader gets no grace period, because its work may never finish. The future of `work` is
     ///   dropped, and the next replica takes over immediately.
-    /// - [`LockError::InvalidOption`] if [`wait`](Self::wait) or
-    ///   [`continue_when_lost`](Self::continue_when_lost) is set. They do not apply to leader
-    ///   election.
-    /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix, which is returned
-    ///   immediately.
+    /// - Any error of [`acquire`](crate::LockRequest::acquire) that waiting cannot fix, which is
+    ///   returned immediately.
     ///
     /// # Cancel safety
     ///
     /// Dropping the returned future first drops the future of `work`, and then releases the lock.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, LockError> {
-        let (manager, keys, options) = self.without_result()?;
-        let options = options.lead(keys.first())?;
-        let mut candidate = Candidate::new(manager, keys, &options)?;
+        let Self { manager, key, options } = self;
+        let mut candidate = Candidate::new(manager, key.clone(), &options)?;
         let context = Arc::clone(candidate.context());
-        let key = candidate.key().clone();
         let leading = async {
             loop {
                 let handle = candidate.acquire(&options).await?;

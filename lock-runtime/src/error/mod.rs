@@ -273,7 +273,7 @@ pub enum LockError {
     ///
     /// A call that gets this error has not begun its body, unless that body has passed on the error
     /// of a nested call. An operation on the queue has changed nothing. Only
-    /// [`lead`](crate::LockRequest::lead) also returns it for work that it has dropped.
+    /// [`lead`](crate::Election::lead) also returns it for work that it has dropped.
     #[error("the request{} was refused because the lock manager is shut down", for_key(.key.as_ref()))]
     #[non_exhaustive]
     ShutDown {

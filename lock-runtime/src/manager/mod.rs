@@ -280,7 +280,7 @@ impl LockManager {
     ///
     /// 1. New and waiting calls fail with [`LockError::ShutDown`]. Calls made inside a body that
     ///    holds one of this manager's locks still work, because the body may need them to finish.
-    ///    No further job or tick starts, and the work of [`lead`](crate::LockRequest::lead) is
+    ///    No further job or tick starts, and the work of [`lead`](crate::Election::lead) is
     ///    dropped.
     /// 2. The manager waits up to `grace` for running bodies and guards, and until the outcomes of
     ///    jobs are stored. Leases that are still held after that are lost with the reason

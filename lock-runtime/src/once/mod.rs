@@ -32,7 +32,7 @@ pub struct ResultCodec<R> {
 
 impl LockManager {
     /// Removes the cached result for `key`, so that the next call with `once` runs its body. If
-    /// `key` belongs to a [periodic job](crate::LockRequest::every), removes its records. Returns
+    /// `key` belongs to a [periodic job](crate::Schedule::every), removes its records. Returns
     /// true if something was removed.
     ///
     /// A periodic job counts as new afterwards, but a running replica does not repeat a tick that

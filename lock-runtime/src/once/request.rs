@@ -98,7 +98,6 @@ impl LockRequest {
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
         self.keys.check()?;
-        self.refuse_attempts()?;
         let options = &self.options;
         let key = self.keys.first().clone();
         let contradicts = [

@@ -3,12 +3,12 @@
 use std::error::Error;
 use std::time::SystemTime;
 
+use super::builder::Schedule;
 use super::periodic;
 use super::ticks::Ticks;
 use crate::error::LockError;
-use crate::request::LockRequest;
 
-impl LockRequest {
+impl Schedule {
     /// Runs `job` at the times of a cron `expression`, on one of the replicas that call this method
     /// with the same key. Returns `Ok` when the manager shuts down. Requires the feature `cron`.
     ///
@@ -19,7 +19,7 @@ impl LockRequest {
     /// # async fn write_report(_: std::time::SystemTime) -> Result<(), std::io::Error> { Ok(()) }
     /// # async fn example(locks: lock_runtime::LockManager) {
     /// let weekdays = "CRON_TZ=Europe/Berlin 0 6 * * MON-FRI";
-    /// tokio::spawn(locks.lock("report").attempts_per_tick(5).cron(weekdays, write_report));
+    /// tokio::spawn(locks.schedule("report").attempts_per_tick(5).cron(weekdays, write_report));
     /// # }
     /// ```
     ///

@@ -12,6 +12,7 @@
 //! ```text
 //! periodic.rs, cron.rs    the public methods
 //! replica.rs              the states of a replica: it sleeps, acquires the lock, and runs the job
+//! builder.rs              the key and the options
 //! recorder.rs             a replica's reads and writes of the records, and its log
 //! decision.rs             the states of a tick, and what a replica does in each; a pure function
 //! records.rs              the three records
@@ -20,6 +21,7 @@
 //! ```
 
 pub(crate) mod attempt;
+pub(crate) mod builder;
 #[cfg(feature = "cron")]
 mod calendar;
 #[cfg(feature = "cron")]

@@ -4,41 +4,13 @@ use std::error::Error;
 use std::future::Future;
 use std::time::{Duration, SystemTime};
 
+use super::builder::Schedule;
 use super::replica::Replica;
 use super::ticks::{InvalidTicks, Ticks};
 use crate::error::LockError;
-use crate::request::LockRequest;
 use crate::telemetry;
 
-impl LockRequest {
-    /// Limits how often [`every`](Self::every) or `cron` runs the job for one tick, across all
-    /// replicas. The limit must be at least one. Default: attempts continue until the next tick is
-    /// due.
-    ///
-    /// A run that crashes, or whose future is dropped, counts as an attempt. A run that
-    /// [`shutdown`](crate::LockManager::shutdown) stops does not, so end a schedule with that.
-    /// Neither does a run that fails after the shutdown has refused a call, which may be the cause.
-    ///
-    /// An outage just before the run can also use up an attempt. With a limit of 1, the tick may
-    /// then not run at all.
-    ///
-    /// The other methods return [`LockError::InvalidOption`] if this is set.
-    ///
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn send_report() -> std::io::Result<()> { Ok(()) }
-    /// let hour = Duration::from_secs(3600);
-    /// locks.lock("report").attempts_per_tick(3).every(hour, |_| send_report()).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn attempts_per_tick(mut self, attempts: u32) -> Self {
-        self.attempts = Some(attempts);
-        self
-    }
-
+impl Schedule {
     /// Runs `job` once per `period`, on one of the replicas that call this method with the same
     /// key. A failed run is retried. Returns `Ok` when the manager shuts down.
     ///
@@ -51,7 +23,7 @@ impl LockRequest {
     /// # async fn delete_expired(_: std::time::SystemTime) -> Result<(), std::io::Error> { Ok(()) }
     /// # async fn example(locks: lock_runtime::LockManager) {
     /// let minute = std::time::Duration::from_secs(60);
-    /// tokio::spawn(locks.lock("sweep").every(minute, |tick| delete_expired(tick)));
+    /// tokio::spawn(locks.schedule("sweep").every(minute, |tick| delete_expired(tick)));
     /// # }
     /// ```
     ///
@@ -62,14 +34,15 @@ impl LockRequest {
     /// # struct Service;
     /// # impl Service { async fn report(&self) -> std::io::Result<()> { Ok(()) } }
     /// # fn example(locks: lock_runtime::LockManager, service: std::sync::Arc<Service>, hour: std::time::Duration) {
-    /// tokio::spawn(async move { locks.lock("report").every(hour, |_| service.report()).await });
+    /// tokio::spawn(async move { locks.schedule("report").every(hour, |_| service.report()).await });
     /// # }
     /// ```
     ///
     /// - When `every` starts, it runs the most recent tick, unless that tick has already succeeded.
     ///   Older ticks are skipped, and so are ticks that pass during a long run or an outage.
     /// - Runs overlap only after a lost lease, and no tick runs after a later one has succeeded. As
-    ///   with [`run`](Self::run), `job` runs under the lock and is dropped if the lease is lost.
+    ///   with [`run`](crate::LockRequest::run), `job` runs under the lock and is dropped if the
+    ///   lease is lost.
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries until the next tick
     ///   is due, or up to [`attempts_per_tick`](Self::attempts_per_tick). The backoff starts at
     ///   1 s, and doubles up to an hour. The lock is free in between. Failures are logged as
@@ -91,13 +64,9 @@ impl LockRequest {
     ///   replace a spawned schedule, abort its task, and await it.
     /// - [`LockError::InvalidOption`] if `period` is zero, over 100 years, or not a whole number of
     ///   milliseconds, or if `attempts_per_tick` is 0.
-    /// - [`LockError::InvalidOption`] if the request has several keys, or sets
-    ///   [`wait`](Self::wait), [`shared`](Self::shared), [`permits`](Self::permits),
-    ///   [`reentrant`](Self::reentrant), [`hold_at_least`](Self::hold_at_least) or
-    ///   [`continue_when_lost`](Self::continue_when_lost).
     /// - [`LockError::Unsupported`] with Redlock, which has no single clock, and with a store that
     ///   has no [values](crate::store::LockStore::get).
-    /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix.
+    /// - Any error of [`acquire`](crate::LockRequest::acquire) that waiting cannot fix.
     ///
     /// # Cancel safety
     ///
@@ -114,7 +83,7 @@ impl LockRequest {
 
 /// Runs the job until a shutdown.
 pub(super) async fn run<F, E>(
-    request: LockRequest,
+    schedule: Schedule,
     ticks: Result<Ticks, InvalidTicks>,
     job: impl FnMut(SystemTime) -> F,
 ) -> Result<(), LockError>
@@ -122,8 +91,8 @@ where
     F: Future<Output = Result<(), E>>,
     E: Into<Box<dyn Error + Send + Sync>>,
 {
-    let redact = request.manager.0.context.redact_keys;
-    let ended = match Replica::new(request, ticks) {
+    let redact = schedule.manager.0.context.redact_keys;
+    let ended = match Replica::new(schedule, ticks) {
         Ok(replica) => replica.run(job).await,
         Err(error) => Err(error),
     };

@@ -35,6 +35,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::FutureExt;
 
 use super::attempt::Attempt;
+use super::builder::Schedule;
 use super::decision::{Action, Next};
 use super::recorder::Recorder;
 use super::ticks::{InvalidTicks, Ticks};
@@ -48,7 +49,6 @@ use crate::hold::body::Body;
 use crate::hold::refusals::may_have_stopped_run;
 use crate::lease::handle::LeaseHandle;
 use crate::options::{CallOptions, Caller, STANDBY_INTERVAL};
-use crate::request::LockRequest;
 
 /// The limits of the interval at which a replica polls for the lock, unless it will be told when
 /// the holder is done.
@@ -109,17 +109,20 @@ enum Progress {
 }
 
 impl Replica {
-    pub(super) fn new(mut request: LockRequest, ticks: Result<Ticks, InvalidTicks>) -> Result<Self, LockError> {
-        let max_attempts = request.attempts.take().unwrap_or(u32::MAX);
-        let (manager, keys, options) = request.without_result()?;
-        let options = options.periodic(&keys)?;
-        let invalid = |option, reason| LockError::invalid_option(Some(keys.first()), option, reason);
+    pub(super) fn new(schedule: Schedule, ticks: Result<Ticks, InvalidTicks>) -> Result<Self, LockError> {
+        let Schedule {
+            manager,
+            key,
+            options,
+            max_attempts,
+        } = schedule;
+        let invalid = |option, reason| LockError::invalid_option(Some(&key), option, reason);
         let ticks = ticks.map_err(|InvalidTicks { option, reason }| invalid(option, reason))?;
         if max_attempts == 0 {
             let reason = "a job with 0 attempts would never run; use at least 1";
             return Err(invalid("attempts_per_tick", reason.to_owned()));
         }
-        let candidate = Candidate::new(manager, keys, &options)?;
+        let candidate = Candidate::new(manager, key, &options)?;
         Ok(Self {
             recorder: Recorder::new(&candidate, &options, ticks, max_attempts)?,
             candidate,

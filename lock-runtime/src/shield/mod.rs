@@ -67,7 +67,7 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 ///
 /// A shielded body is still stopped if its lease is lost, and
 /// [`shutdown`](crate::LockManager::shutdown) still waits for the body. Leases acquired outside the
-/// shield or by [`lead`](crate::LockRequest::lead) do not keep the future running.
+/// shield or by [`lead`](crate::Election::lead) do not keep the future running.
 ///
 /// # Panics
 ///

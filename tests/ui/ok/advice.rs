@@ -409,7 +409,7 @@ async fn periodic_job_can_use_its_tick() {
     let (sender, receiver) = std::sync::mpsc::channel();
     let (period, ticks) = (60 * SECOND, &sender);
     let sweep = manager
-        .lock("sweep")
+        .schedule("sweep")
         .every(period, |tick| async move { ticks.send(tick) });
     tokio::time::timeout(period, sweep).await.unwrap_err();
     receiver.try_recv().unwrap();

@@ -125,7 +125,7 @@ impl Shop {
     /// # Errors
     /// Returns [`LockError::ShutDown`] when the manager shuts down.
     pub async fn keep_counting(self) -> Result<(), LockError> {
-        let election = self.locks.lock("counting").name("counting");
+        let election = self.locks.election("counting").name("counting");
         let count = async |_| loop {
             println!("orders shipped: {}", self.database.count(State::Shipped));
             tokio::time::sleep(COUNTING).await;

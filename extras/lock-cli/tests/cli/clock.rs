@@ -16,7 +16,7 @@ async fn schedule_with_tick_in_future_is_paused_until_forgotten(backend: Backend
     let server = backend.start();
     let (url, locks) = (server.url(), LockManager::connect(server.url()).await.unwrap());
     let has_status = |status: &str| run(&url, &["schedules", "--json"]).output.contains(status);
-    let start = || spawn(locks.lock("report").every(DAY, async |_| Ok::<_, String>(())));
+    let start = || spawn(locks.schedule("report").every(DAY, async |_| Ok::<_, String>(())));
     let first = start();
     eventually_blocking("a success", TIMEOUT, || server.has_succeeded("lock:report"));
     first.abort();

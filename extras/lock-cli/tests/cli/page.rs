@@ -123,7 +123,7 @@ async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
     }
     enqueue(&locks, 7).await;
     failing_schedule(&locks, "report");
-    spawn(locks.lock("sweep").every(DECADES, async |_| Ok::<_, String>(())));
+    spawn(locks.schedule("sweep").every(DECADES, async |_| Ok::<_, String>(())));
     let (served, browser) = (serve(&server, &[]), Browser::start(1000, 900, "light").await);
     let page = &browser.client;
     page.goto(&served.url).await.unwrap();
@@ -264,9 +264,9 @@ async fn page_highlights_stuck_locks_but_not_healthy_ones() {
         );
         assert!(state.contains(&name) && !state.contains("secret"), "{state}");
 
-        let leader = lead(one.lock("projector"));
+        let leader = lead(one.election("projector"));
         until_item_shows(page, "projector", "Healthy leader · no standby").await;
-        let standby = lead(two.lock("projector"));
+        let standby = lead(two.election("projector"));
         one.lock("hourly").hold_at_least(HOUR).run(async {}).await.unwrap();
         let _stuck = one.lock("order:1").ttl(HOUR).acquire().await.unwrap();
         let waiting = spawn(two.lock("order:1").wait_forever().acquire());

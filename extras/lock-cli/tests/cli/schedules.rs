@@ -29,8 +29,12 @@ async fn failed_schedule_is_listed_first_and_runs_after_retry() {
             return;
         }
         let succeed = async |_| Ok::<_, String>(());
-        spawn(locks.lock("a:{fine}:1").every(DECADES, succeed));
-        spawn(locks.lock("leap day").cron("CRON_TZ=Europe/Berlin 0 6 29 2 *", succeed));
+        spawn(locks.schedule("a:{fine}:1").every(DECADES, succeed));
+        spawn(
+            locks
+                .schedule("leap day")
+                .cron("CRON_TZ=Europe/Berlin 0 6 29 2 *", succeed),
+        );
         let failing = failing_schedule(locks, "report");
         let expected = [
             json!(["report", "failing", 2, "the disk is full"]),
@@ -66,7 +70,7 @@ async fn failed_schedule_is_listed_first_and_runs_after_retry() {
         spawn(
             fixture
                 .another_manager()
-                .lock("report")
+                .schedule("report")
                 .attempts_per_tick(2)
                 .every(DECADES, succeed),
         );
@@ -83,10 +87,15 @@ async fn running_replica_retries_within_minute_also_after_expression_has_changed
     let (locks, runs) = (LockManager::in_memory(), Count::default());
     let replica = |expression| {
         let runs = runs.clone();
-        spawn(locks.lock("report").attempts_per_tick(1).cron(expression, move |_| {
-            runs.add();
-            async { Err("the disk is full") }
-        }))
+        spawn(
+            locks
+                .schedule("report")
+                .attempts_per_tick(1)
+                .cron(expression, move |_| {
+                    runs.add();
+                    async { Err("the disk is full") }
+                }),
+        )
     };
     let old = replica("0 6 * * *");
     while runs.get() == 0 {
@@ -106,8 +115,8 @@ async fn running_replica_retries_within_minute_also_after_expression_has_changed
 #[tokio::test(flavor = "multi_thread")]
 async fn cron_job_whose_only_replica_has_died_is_late() {
     let server = RedisServer::start();
-    let request = web_1(&server).await.lock("report");
-    let job = spawn(request.cron("* * * * * *", |_| std::future::pending::<Result<(), String>>()));
+    let schedule = web_1(&server).await.schedule("report");
+    let job = spawn(schedule.cron("* * * * * *", |_| std::future::pending::<Result<(), String>>()));
     eventually_blocking("a run", TIMEOUT, || {
         listed(&server.url(), &[]).first().is_some_and(|row| row[2] == 1)
     });
@@ -129,7 +138,7 @@ async fn namespace_without_any_acquire_is_found() {
     jobs.queue().enqueue(crate::show::remind(&jobs, 7)).await.unwrap();
     spawn(
         schedules
-            .lock("leap day")
+            .schedule("leap day")
             .cron("0 6 29 2 *", async |_| Ok::<_, String>(())),
     );
     assert!(run(&server.url(), &["queue"]).output.contains("mail:7"));

@@ -37,7 +37,7 @@ async fn page_shows_what_the_guide_describes() {
         locks.queue().enqueue(notify(7)).delay(delay).await.unwrap();
     }
     spawn(locks.worker().run_until(pending::<()>()));
-    spawn(locks.lock("digest").every(HOUR, async |_| Ok::<_, LockError>(())));
+    spawn(locks.schedule("digest").every(HOUR, async |_| Ok::<_, LockError>(())));
     let (served, page) = (serve(&server, &["--allow-changes"]), &browser.client);
     page.goto(&served.url).await.unwrap();
     for text in [

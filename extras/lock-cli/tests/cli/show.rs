@@ -177,7 +177,7 @@ async fn check_periodic_job(fixture: &Fixture) {
     // The period is so long that the job runs only once during the test.
     const PERIOD: Duration = Duration::from_secs(100 * 365 * DAY.as_secs());
     let (url, locks) = (fixture.url(), fixture.manager());
-    let job = spawn(locks.lock("sweep").every(PERIOD, |_| async { Ok::<_, String>(()) }));
+    let job = spawn(locks.schedule("sweep").every(PERIOD, |_| async { Ok::<_, String>(()) }));
     eventually_blocking("the success is shown", TIMEOUT, || {
         run(url, &["show", "sweep"]).output.contains("Last success")
     });
@@ -194,12 +194,12 @@ async fn check_periodic_job(fixture: &Fixture) {
 
 async fn check_leader_and_hold_at_least(fixture: &Fixture) {
     let (url, locks) = (fixture.url(), fixture.manager());
-    let _leader = locks.lock("projector").name("project").campaign().unwrap();
+    let _leader = locks.election("projector").name("project").campaign().unwrap();
     eventually("it leads", TIMEOUT, async || {
         locks.inspect("projector").await.unwrap().is_some()
     })
     .await;
-    let standby = lead(fixture.another_manager().lock("projector"));
+    let standby = lead(fixture.another_manager().election("projector"));
     eventually_blocking("the standby is shown", TIMEOUT, || {
         run(url, &["show", "projector"]).output.contains(" is a standby\n")
     });
@@ -263,8 +263,8 @@ async fn show_lists_failing_job_first_in_long_queue() {
 #[tokio::test(flavor = "multi_thread")]
 async fn show_counts_missed_ticks_of_periodic_job() {
     let server = RedisServer::start();
-    let request = web_1(&server).await.lock("sweep");
-    let job = spawn(request.every(Duration::from_millis(200), |_| async { Ok::<_, String>(()) }));
+    let schedule = web_1(&server).await.schedule("sweep");
+    let job = spawn(schedule.every(Duration::from_millis(200), |_| async { Ok::<_, String>(()) }));
     let until_shown = |text: &str| {
         eventually_blocking(text, TIMEOUT, || {
             run(&server.url(), &["show", "sweep"]).output.contains(text)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::jobs::{JobId, JobState, Outcome};
 use lock_runtime::postgres::Tie;
-use lock_runtime::{Lease, LockError, LockManager, LockRequest, distributed_lock};
+use lock_runtime::{Election, Lease, LockError, LockManager, distributed_lock};
 use lock_tests::{RedisServer, TIMEOUT, eventually, process, spawn, within};
 use tokio::task::JoinHandle;
 use tokio_postgres::types::Type;
@@ -56,8 +56,8 @@ pub(crate) fn run(url: &str, arguments: &[&str]) -> Output {
 }
 
 /// Leads, or waits as a standby, until the task is aborted.
-pub(crate) fn lead(request: LockRequest) -> JoinHandle<Result<(), LockError>> {
-    spawn(request.lead(|_| std::future::pending()))
+pub(crate) fn lead(election: Election) -> JoinHandle<Result<(), LockError>> {
+    spawn(election.lead(|_| std::future::pending()))
 }
 
 #[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 1, retry_delay = "10ms", manager = locks)]
@@ -113,5 +113,5 @@ pub(crate) const DECADES: Duration = Duration::from_secs(40 * 365 * 86_400);
 pub(crate) fn failing_schedule(locks: &LockManager, key: &str) -> JoinHandle<Result<(), LockError>> {
     let mut results = [Err("the disk is full"); 2].into_iter();
     let job = move |_| std::future::ready(results.next().unwrap_or(Ok(())));
-    spawn(locks.lock(key).attempts_per_tick(2).every(DECADES, job))
+    spawn(locks.schedule(key).attempts_per_tick(2).every(DECADES, job))
 }

@@ -22,7 +22,7 @@ pub(crate) fn run(url: &str) {
     let hold = |key| runtime.block_on(locks.lock(key).ttl(LONG).acquire()).unwrap();
     let guards = [hold("parent:dropped"), hold("parent:released")];
     let has_run = Notify::new();
-    let mut schedule = pin!(locks.lock("parent:schedule").every(ms(100), |_| {
+    let mut schedule = pin!(locks.schedule("parent:schedule").every(ms(100), |_| {
         has_run.notify_one();
         async { Ok::<_, Infallible>(()) }
     }));
@@ -87,9 +87,14 @@ async fn use_inherited(locks: LockManager, [dropped, released]: [LockGuard; 2]) 
             .run_once(LONG, async { Ok::<_, LockError>(1) })
             .await,
     );
-    assert_forked(locks.lock("child").lead(async |_| {}).await);
-    assert_forked(locks.lock("child").campaign());
-    assert_forked(locks.lock("child").every(LONG, async |_| Ok::<_, Infallible>(())).await);
+    assert_forked(locks.election("child").lead(async |_| {}).await);
+    assert_forked(locks.election("child").campaign());
+    assert_forked(
+        locks
+            .schedule("child")
+            .every(LONG, async |_| Ok::<_, Infallible>(()))
+            .await,
+    );
     assert_forked(locks.inspect("parent:dropped").await);
     assert_forked(locks.holders("parent:").next().await.unwrap());
     assert_forked(locks.force_release("parent:dropped").await);

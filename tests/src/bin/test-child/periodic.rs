@@ -15,7 +15,7 @@ pub(crate) async fn run(arguments: &[&str]) {
     let [ttl, period] = [ttl, period].map(|text| Duration::from_millis(text.parse().unwrap()));
     let log = File::options().append(true).open(log).unwrap();
     let locks = LockManager::connect(url).await.unwrap();
-    let job = locks.lock("sweep").ttl(ttl).every(period, async |tick| {
+    let job = locks.schedule("sweep").ttl(ttl).every(period, async |tick| {
         let tick = tick.duration_since(UNIX_EPOCH).unwrap().as_millis() / period.as_millis();
         let append = |what| (&log).write_all(format!("{what} {tick} {}\n", std::process::id()).as_bytes());
         append("begin")?;
@@ -30,8 +30,8 @@ pub(crate) async fn run(arguments: &[&str]) {
 pub(crate) async fn cron(url: &str, expression: &str, log: &str) {
     let log = File::options().append(true).open(log).unwrap();
     let locks = LockManager::connect(url).await.unwrap();
-    let request = locks.lock("report").ttl(Duration::from_secs(3));
-    let job = request.cron(expression, async |tick| {
+    let schedule = locks.schedule("report").ttl(Duration::from_secs(3));
+    let job = schedule.cron(expression, async |tick| {
         let tick = tick.duration_since(UNIX_EPOCH).unwrap().as_secs();
         (&log).write_all(format!("end {tick} {}\n", std::process::id()).as_bytes())
     });

@@ -125,7 +125,7 @@ async fn our_failover(config: &Path, trial: u32, stop_after: Duration) -> Result
     let campaign = async || {
         let store = LeaseStore::new(client(config).await?, kube::Client::send, "default");
         let locks = LockManager::builder().store(store).connect().await?;
-        anyhow::Ok(locks.lock(format!("ours-{trial}")).ttl(TTL).campaign()?)
+        anyhow::Ok(locks.election(format!("ours-{trial}")).ttl(TTL).campaign()?)
     };
     let leader = campaign().await?;
     leader.changed().await;

@@ -105,8 +105,8 @@ async fn transfer(context: &Context, call: &Call, random: &mut Rng, wait: Durati
 pub(super) async fn lead_until_the_end(context: Arc<Context>, mut random: Rng) {
     while !context.end.load(Ordering::SeqCst) {
         let call = Call::new(LEADER, Timing::drawn(LEADER, &mut random));
-        let request = context.manager.lock(name(LEADER)).ttl(TTL);
-        report_error(&call, request.lead(|lease| hold(&context, &call, lease)).await);
+        let election = context.manager.election(name(LEADER)).ttl(TTL);
+        report_error(&call, election.lead(|lease| hold(&context, &call, lease)).await);
     }
 }
 

@@ -118,11 +118,11 @@ fn start(work: FleetWork, locks: &LockManager, tasks: &mut JoinSet<Result<(), Lo
             for number in 0..10 {
                 tasks.spawn(
                     locks
-                        .lock(format!("daily:{number}"))
+                        .schedule(format!("daily:{number}"))
                         .every(DAY, |_| body(Duration::ZERO)),
                 );
             }
-            tasks.spawn(locks.lock("leader").lead(|_| pending()));
+            tasks.spawn(locks.election("leader").lead(|_| pending()));
             tasks.spawn(locks.worker().run_until(pending::<()>()))
         }
         // The polls of idle workers belong to the other scenario.
@@ -131,7 +131,7 @@ fn start(work: FleetWork, locks: &LockManager, tasks: &mut JoinSet<Result<(), Lo
         }
         FleetWork::OneSlot => tasks.spawn(locks.worker().concurrency(1).run_until(pending::<()>())),
         FleetWork::Refusal | FleetWork::Purge => return,
-        FleetWork::Tick => tasks.spawn(locks.lock("tick").every(PERIOD, |_| body(SECOND * 2))),
+        FleetWork::Tick => tasks.spawn(locks.schedule("tick").every(PERIOD, |_| body(SECOND * 2))),
         FleetWork::Hold => {
             let locks = locks.clone();
             tasks.spawn(async move {
@@ -141,4 +141,21 @@ fn start(work: FleetWork, locks: &LockManager, tasks: &mut JoinSet<Result<(), Lo
             })
         }
     };
+}
+
+/// Lets this file compile against a baseline that lacks these methods. Inherent methods win.
+#[allow(dead_code, reason = "only such a baseline uses it")]
+trait OlderApi {
+    fn election(&self, key: impl Into<String>) -> lock_runtime::LockRequest;
+    fn schedule(&self, key: impl Into<String>) -> lock_runtime::LockRequest;
+}
+
+impl OlderApi for LockManager {
+    fn election(&self, key: impl Into<String>) -> lock_runtime::LockRequest {
+        self.lock(key.into())
+    }
+
+    fn schedule(&self, key: impl Into<String>) -> lock_runtime::LockRequest {
+        self.lock(key.into())
+    }
 }
