@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::duration::whole_millis;
 use crate::error::LockError;
+use crate::holder::LongHold;
 use crate::key::Key;
 use crate::telemetry::metrics::LockMetrics;
 
@@ -80,12 +81,11 @@ impl OnLost {
     }
 }
 
-/// On whose behalf a lock is acquired.
+/// On whose behalf a lock is acquired. Other files ask for the properties that follow from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "only workers run jobs"))]
-pub(crate) enum Role {
-    /// A call or a guard of the application. Only its body is cancelled by accident, and only its
-    /// wait keeps a caller waiting. The library starts and stops all others itself.
+enum Role {
+    /// A call or a guard of the application.
     Call,
     /// The top attribute of a job, which waits without a slot.
     Job,
@@ -95,6 +95,68 @@ pub(crate) enum Role {
     Leader,
     /// A run of a periodic job.
     Tick,
+}
+
+impl Role {
+    const fn properties(self) -> Properties {
+        let call = Properties {
+            is_supervised: false,
+            is_open_ended: false,
+            is_logged_as_election: false,
+            polling: Polling::Prompt,
+            returns_to_position: false,
+            may_exceed_memory_limit: false,
+        };
+        match self {
+            Self::Call => call,
+            Self::LowerLockOfJob | Self::Tick => Properties {
+                is_supervised: true,
+                ..call
+            },
+            Self::Job => Properties {
+                is_supervised: true,
+                polling: Polling::Parked,
+                returns_to_position: true,
+                may_exceed_memory_limit: true,
+                ..call
+            },
+            Self::Leader => Properties {
+                is_supervised: true,
+                is_open_ended: true,
+                is_logged_as_election: true,
+                polling: Polling::Standby,
+                ..call
+            },
+        }
+    }
+}
+
+/// What differs between the locks of calls, jobs, leaders and periodic jobs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Properties {
+    /// The library starts and stops the body itself. So its wait keeps no caller waiting, and it is
+    /// never cancelled by accident.
+    pub(crate) is_supervised: bool,
+    /// The body is meant to run for as long as its replica, while others wait for the lock. A
+    /// shutdown therefore stops it at once.
+    pub(crate) is_open_ended: bool,
+    pub(crate) is_logged_as_election: bool,
+    pub(crate) polling: Polling,
+    /// A waiter that gives up comes back later with the same arrival time.
+    pub(crate) returns_to_position: bool,
+    /// The lock is granted even by a server that is out of memory, because the body frees some.
+    pub(crate) may_exceed_memory_limit: bool,
+}
+
+/// How often a waiter polls. `acquire/polls.rs` has the intervals.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Polling {
+    /// Often enough that a lost notification costs little time.
+    Prompt,
+    /// Rarely while it will be notified, because it may wait for weeks.
+    Standby,
+    /// Ever more rarely, because its process may have a thousand such waiters.
+    Parked,
 }
 
 /// Who may hold a lock at the same time as this call.
@@ -167,7 +229,7 @@ pub struct CallOptions {
     pub(crate) reentrant: bool,
     pub(crate) shared: bool,
     pub(crate) permits: Option<u32>,
-    pub(crate) role: Role,
+    role: Role,
 }
 
 /// These methods are `const`, so that the macro can build an attribute's options as a constant.
@@ -241,12 +303,23 @@ impl CallOptions {
 
     /// Adapts the options for a job that has been first for its key for `age`: the worker waits for
     /// the lock as with `on_conflict = "retry"`.
-    #[cfg(feature = "queue")]
+    #[cfg(any(test, feature = "queue"))]
     pub(crate) const fn for_job(mut self, age: Duration) -> Self {
         self.role = Role::Job;
         self.on_conflict = OnConflict::Retry;
         self.head_start = age;
         self
+    }
+
+    /// Adapts the options for a lower attribute of a job.
+    #[cfg(feature = "queue")]
+    pub(crate) const fn below_job(mut self) -> Self {
+        self.role = Role::LowerLockOfJob;
+        self
+    }
+
+    pub(crate) const fn properties(&self) -> Properties {
+        self.role.properties()
     }
 
     /// Waits without a limit, for the lock and for an unavailable backend.
@@ -398,7 +471,7 @@ pub(crate) struct LeaseOptions {
     /// The function that holds the lease now. After a hand-off, this can differ from the function
     /// in the lease's `Claim`, which still names the one that acquired the lock from the server.
     pub(crate) function: &'static str,
-    pub(crate) role: Role,
+    role: Role,
     /// What a call in this lease's body counts as. A shutdown ends the lease when it refuses those.
     pub(crate) body: Caller,
     pub(crate) ttl: Duration,
@@ -408,6 +481,22 @@ pub(crate) struct LeaseOptions {
     pub(crate) hold_at_least: Option<Duration>,
     /// True if the call may return once its release is written, without waiting for the reply.
     pub(crate) may_return_early: bool,
+}
+
+impl LeaseOptions {
+    pub(crate) const fn properties(&self) -> Properties {
+        self.role.properties()
+    }
+
+    /// Returns what the lock's value tells operators about a long hold.
+    pub(crate) fn long_hold(&self) -> LongHold {
+        LongHold {
+            is_leader: self.role == Role::Leader,
+            is_tick: self.role == Role::Tick,
+            hold_at_least: self.hold_at_least,
+            ttl: self.ttl,
+        }
+    }
 }
 
 impl CallOptions {
@@ -466,14 +555,14 @@ impl ResolvedOptions {
     /// Returns true if the call may poll less often than a position in a wait queue usually needs.
     pub(crate) fn is_patient(&self) -> bool {
         self.is_in_process
-            || match self.lease.role {
-                Role::Job => true,
-                Role::Leader => {
+            || match self.lease.properties().polling {
+                Polling::Parked => true,
+                Polling::Standby => {
                     let (_, longest) = self.backoff;
                     let (_, default_longest) = DEFAULT_BACKOFF;
                     longest >= default_longest
                 }
-                Role::Call | Role::LowerLockOfJob | Role::Tick => false,
+                Polling::Prompt => false,
             }
     }
 

@@ -12,7 +12,7 @@ use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
 use crate::hold::nesting;
 use crate::key::Keys;
-use crate::options::{ResolvedOptions, Role};
+use crate::options::ResolvedOptions;
 use crate::telemetry::stuck::{self, LONG_WAIT};
 
 /// A shorter wait sends nothing to detect a deadlock.
@@ -34,7 +34,7 @@ impl Acquirer {
             LONG_WAIT
         };
         // Standbys and jobs are meant to wait.
-        let may_warn = options.wait.holder? > until_long && options.lease.role == Role::Call;
+        let may_warn = options.wait.holder? > until_long && !options.lease.properties().is_supervised;
         if !may_warn && nesting::current().is_none() {
             return None;
         }

@@ -7,7 +7,7 @@ use super::grant::Timing;
 use crate::backend::Coverage;
 use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, since_of, token_of};
-use crate::options::{DEFAULT_BACKOFF, MAX_DURATION, ResolvedOptions, Role, STANDBY_INTERVAL};
+use crate::options::{DEFAULT_BACKOFF, MAX_DURATION, Polling, ResolvedOptions, STANDBY_INTERVAL};
 
 /// The longest poll interval of a waiter that is in the server's wait queue, unless it is patient.
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ pub(super) struct OnServer {
 /// All that decides how often a waiter polls.
 #[derive(Debug, Clone, Copy)]
 struct Wait {
-    role: Role,
+    polling: Polling,
     backoff: (Duration, Duration),
     /// `None` if the waiter has no position on the server.
     coverage: Option<Coverage>,
@@ -67,7 +67,7 @@ fn interval(wait: Wait) -> RangeInclusive<Duration> {
     let exactly = |interval| interval..=interval;
     let (shortest, mut longest) = wait.backoff;
     // Only a standby's backoff may cost it its position.
-    if wait.coverage.is_some() && wait.role != Role::Leader {
+    if wait.coverage.is_some() && wait.polling != Polling::Standby {
         longest = longest.min(MAX_POLL_INTERVAL);
     }
     let backoff = |turns: u32, pause: Duration| {
@@ -75,12 +75,16 @@ fn interval(wait: Wait) -> RangeInclusive<Duration> {
         scaled(shortest)..=scaled(shortest.saturating_mul(2_u32.saturating_pow(wait.polls)))
     };
     let will_be_told = wait.coverage == Some(All) || (wait.coverage == Some(ThisLibrary) && !wait.has_foreign_holder);
-    let role = if wait.has_missed_turn { Role::Call } else { wait.role };
-    match (role, wait.coverage) {
-        (Role::Job, _) if will_be_told => exactly(MAX_JOB_INTERVAL),
+    let polling = if wait.has_missed_turn {
+        Polling::Prompt
+    } else {
+        wait.polling
+    };
+    match (polling, wait.coverage) {
+        (Polling::Parked, _) if will_be_told => exactly(MAX_JOB_INTERVAL),
         // Add no more than a quarter to the wait.
-        (Role::Job, _) => exactly((wait.behind_holder / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)),
-        (Role::Leader, _) if will_be_told && wait.backoff == DEFAULT_BACKOFF => exactly(STANDBY_INTERVAL),
+        (Polling::Parked, _) => exactly((wait.behind_holder / 4).clamp(MAX_POLL_INTERVAL, MAX_JOB_INTERVAL)),
+        (Polling::Standby, _) if will_be_told && wait.backoff == DEFAULT_BACKOFF => exactly(STANDBY_INTERVAL),
         (_, Some(All)) => exactly(longest),
         // A poll in flight delays the reaction to a notification.
         (_, Some(ThisLibrary)) => backoff(wait.turns, wait.latency * 4),
@@ -120,7 +124,7 @@ impl Polls {
     /// Describes the wait before a request. It assumes the reply with the longest interval.
     fn wait(&self, options: &ResolvedOptions, now: BootInstant, coverage: Option<Coverage>) -> Wait {
         Wait {
-            role: options.lease.role,
+            polling: options.lease.properties().polling,
             backoff: options.backoff,
             coverage,
             has_foreign_holder: false,
@@ -190,7 +194,7 @@ fn interval_on_backend(options: &ResolvedOptions, wait: Wait) -> RangeInclusive<
 #[cfg(test)]
 mod tests {
     use Coverage::{All, OwnProcess, ThisLibrary};
-    use Role::{Call, Job, Leader, LowerLockOfJob, Tick};
+    use Polling::{Parked, Prompt, Standby};
 
     use super::*;
 
@@ -202,7 +206,7 @@ mod tests {
     #[rustfmt::skip]
     fn intervals() {
         let first = Wait {
-            role: Call, backoff: DEFAULT_BACKOFF, coverage: None, has_foreign_holder: false, has_missed_turn: false,
+            polling: Prompt, backoff: DEFAULT_BACKOFF, coverage: None, has_foreign_holder: false, has_missed_turn: false,
             behind_holder: ms(0), polls: 0, turns: 0, latency: ms(0),
         };
         let third = Wait { polls: 2, ..first };
@@ -217,29 +221,27 @@ mod tests {
 
         let coverages = [Some(All), Some(ThisLibrary), Some(OwnProcess), None];
         let table = [
-            // In milliseconds, on        PostgreSQL     Redis          a pooler       a store
-            (Call,           first,      [500..=500,     20..=20,       20..=20,       20..=20]),
-            (Call,           third,      [500..=500,     20..=80,       20..=80,       20..=80]),
-            (Call,           after_1h,   [500..=500,     20..=500,      20..=500,      20..=500]),
-            (Call,           behind_3,   [500..=500,     80..=80,       80..=80,       20..=20]),
-            (Call,           at_80ms,    [500..=500,     320..=320,     40..=40,       20..=20]),
-            (Call,           backoff_9s, [500..=500,     500..=500,     500..=500,     9000..=9000]),
-            (Tick,           after_1h,   [500..=500,     20..=500,      20..=500,      20..=500]),
-            (LowerLockOfJob, after_1h,   [500..=500,     20..=500,      20..=500,      20..=500]),
-            (Leader,         after_1h,   [4800..=4800,   4800..=4800,   20..=500,      20..=500]),
-            (Leader,         foreign,    [4800..=4800,   20..=500,      20..=500,      20..=500]),
-            (Leader,         missed,     [500..=500,     20..=500,      20..=500,      20..=500]),
-            (Leader,         backoff_9s, [9000..=9000,   9000..=9000,   9000..=9000,   9000..=9000]),
-            (Leader,         missed_9s,  [9000..=9000,   9000..=9000,   9000..=9000,   9000..=9000]),
-            (Job,            first,      [15000..=15000, 15000..=15000, 500..=500,     500..=500]),
-            (Job,            after_8s,   [15000..=15000, 15000..=15000, 2000..=2000,   2000..=2000]),
-            (Job,            after_1h,   [15000..=15000, 15000..=15000, 15000..=15000, 15000..=15000]),
-            (Job,            foreign,    [15000..=15000, 2000..=2000,   2000..=2000,   2000..=2000]),
-            (Job,            missed,     [500..=500,     20..=500,      20..=500,      20..=500]),
+            // In milliseconds, on PostgreSQL     Redis          a pooler       a store
+            (Prompt,  first,      [500..=500,     20..=20,       20..=20,       20..=20]),
+            (Prompt,  third,      [500..=500,     20..=80,       20..=80,       20..=80]),
+            (Prompt,  after_1h,   [500..=500,     20..=500,      20..=500,      20..=500]),
+            (Prompt,  behind_3,   [500..=500,     80..=80,       80..=80,       20..=20]),
+            (Prompt,  at_80ms,    [500..=500,     320..=320,     40..=40,       20..=20]),
+            (Prompt,  backoff_9s, [500..=500,     500..=500,     500..=500,     9000..=9000]),
+            (Standby, after_1h,   [4800..=4800,   4800..=4800,   20..=500,      20..=500]),
+            (Standby, foreign,    [4800..=4800,   20..=500,      20..=500,      20..=500]),
+            (Standby, missed,     [500..=500,     20..=500,      20..=500,      20..=500]),
+            (Standby, backoff_9s, [9000..=9000,   9000..=9000,   9000..=9000,   9000..=9000]),
+            (Standby, missed_9s,  [9000..=9000,   9000..=9000,   9000..=9000,   9000..=9000]),
+            (Parked,  first,      [15000..=15000, 15000..=15000, 500..=500,     500..=500]),
+            (Parked,  after_8s,   [15000..=15000, 15000..=15000, 2000..=2000,   2000..=2000]),
+            (Parked,  after_1h,   [15000..=15000, 15000..=15000, 15000..=15000, 15000..=15000]),
+            (Parked,  foreign,    [15000..=15000, 2000..=2000,   2000..=2000,   2000..=2000]),
+            (Parked,  missed,     [500..=500,     20..=500,      20..=500,      20..=500]),
         ];
-        for (role, wait, row) in table {
+        for (polling, wait, row) in table {
             for (coverage, expected) in coverages.into_iter().zip(row) {
-                let wait = Wait { role, coverage, ..wait };
+                let wait = Wait { polling, coverage, ..wait };
                 assert_eq!(interval(wait), ms(*expected.start())..=ms(*expected.end()), "{wait:?}");
             }
         }

@@ -9,7 +9,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::queue::{LocalPosition, Queue, QueueName};
 use super::waiter_claim::WaiterClaim;
 use crate::background::clock::BootInstant;
-use crate::options::{LockMode, ResolvedOptions, Role};
+use crate::options::{LockMode, ResolvedOptions};
 
 /// Drop a waiter only after the queues' mutex is unlocked, because its guards wake tasks.
 pub(super) struct Waiter {
@@ -64,7 +64,10 @@ impl Waiter {
     /// can come would keep it forever.
     pub(super) fn position_to_abandon(&self) -> Option<BootInstant> {
         let entry = self.entry.as_ref()?;
-        if entry.queue.mode == LockMode::Shared || self.options.lease.role == Role::Job || self.has_skipped_queue {
+        if entry.queue.mode == LockMode::Shared
+            || self.options.lease.properties().returns_to_position
+            || self.has_skipped_queue
+        {
             return None;
         }
         Some(entry.position.since)

@@ -164,7 +164,7 @@ pub(crate) struct AcquireRequest {
     pub(crate) max_result_len: Option<usize>,
     /// True for a job's lock. A full server must grant it, because only a job that runs frees
     /// memory.
-    pub(crate) is_job: bool,
+    pub(crate) may_exceed_memory_limit: bool,
     /// `None` if the claim does not join the wait queue.
     pub(crate) queue: Option<QueueRequest>,
 }
@@ -176,7 +176,7 @@ impl AcquireRequest {
             waited: Duration::ZERO,
             max_wait: Duration::ZERO,
             max_result_len: None,
-            is_job: false,
+            may_exceed_memory_limit: false,
             queue: None,
         }
     }

@@ -20,9 +20,9 @@ use crate::context::outage::log::OutageLog;
 use crate::context::shutdown::{Shutdown, ShutdownPhase};
 use crate::context::warnings::Warnings;
 use crate::error::LockError;
-use crate::holder::{LongHold, OpenTie, StoredLock, permits_of, token_of};
+use crate::holder::{OpenTie, StoredLock, permits_of, token_of};
 use crate::key::{Key, Keys, RESERVED_PREFIX};
-use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions, Role};
+use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions};
 use crate::sync::Mutex;
 use crate::telemetry::{self, Telemetry};
 
@@ -127,13 +127,7 @@ impl ManagerContext {
 
     pub(crate) fn new_claim(&self, keys: Keys, options: &ResolvedOptions) -> Claim {
         let mut claim = Claim::new(keys, &self.owner, options.site.function);
-        let long_hold = LongHold {
-            is_leader: options.lease.role == Role::Leader,
-            is_tick: options.lease.role == Role::Tick,
-            hold_at_least: options.lease.hold_at_least,
-            ttl: options.lease.ttl,
-        };
-        claim.value.long_hold = long_hold.label();
+        claim.value.long_hold = options.lease.long_hold().label();
         claim.value.mode = options.mode;
         claim
     }
@@ -191,7 +185,7 @@ impl ManagerContext {
         let mut resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
         resolved.lease.may_return_early &= !self.wait_for_release;
         resolved.is_in_process = self.capabilities.is_in_process;
-        if options.role == Role::Call {
+        if !options.properties().is_supervised {
             resolved.wait.outage = self.outage_timeout;
         }
         if resolved.mode == LockMode::Permits(1) && !self.capabilities.has_shared_holders {

@@ -36,7 +36,7 @@ use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
-use crate::options::{CallOptions, OnLost, Role};
+use crate::options::{CallOptions, OnLost};
 use crate::shield::scope::ShieldToken;
 
 /// How long a call waits for its running commits after its first loss.
@@ -111,10 +111,13 @@ impl Body {
         }
         let on_lost = options.on_lost;
         let shield = ambient::shield();
-        let shield_token = || match options.role {
-            Role::Call => shield.as_ref().map(ShieldToken::new),
-            // The library cancels the bodies of leaders, schedules and jobs on purpose.
-            _ => None,
+        let shield_token = || {
+            // The library cancels a supervised body on purpose.
+            if options.properties().is_supervised {
+                None
+            } else {
+                shield.as_ref().map(ShieldToken::new)
+            }
         };
         for lease in hold.own_leases() {
             lease.inner().begin_use(shield_token());
@@ -124,7 +127,7 @@ impl Body {
         if on_lost == OnLost::Compensate
             && let Some(lease) = hold.lease()
         {
-            compensation = Some(Box::new(Compensation::new(lease, options.site.function, options.role)));
+            compensation = Some(Box::new(Compensation::new(lease, options)));
             hold.delay_shutdown();
         }
         // A shield does not protect a lease that was acquired outside it.
@@ -398,7 +401,7 @@ impl Drop for Body {
             let lease = lease.inner();
             let function = lease.options.function;
             let warnings = &lease.context.warnings;
-            if lease.options.role == Role::Call
+            if !lease.options.properties().is_supervised
                 && warnings.admit_for(FunctionWarning::Cancelled, function, lease.clock.now())
             {
                 lease.telemetry.cancelled(lease.key(), function);

@@ -6,19 +6,20 @@ use super::{Hold, Stage, ambient, nesting};
 use crate::context::warnings::FunctionWarning;
 use crate::lease::Lease;
 use crate::lease::state::LeaseInner;
-use crate::options::{Caller, OnLost, Role};
+use crate::options::{CallOptions, Caller, OnLost};
 
 /// A function's compensation, for as long as it may be needed.
 pub(super) struct Compensation {
     lease: Lease,
     function: &'static str,
-    role: Role,
+    is_supervised: bool,
     surrounding: Vec<Lease>,
 }
 
 impl Compensation {
     /// Call this before the body's first poll.
-    pub(super) fn new(lease: &Lease, function: &'static str, role: Role) -> Self {
+    pub(super) fn new(lease: &Lease, options: &CallOptions) -> Self {
+        let function = options.site.function;
         let inner = lease.inner();
         let warning = FunctionWarning::NestedCompensation;
         if ambient::with_holds(|mut holds| holds.any(drops_without_compensation))
@@ -29,7 +30,7 @@ impl Compensation {
         Self {
             lease: lease.clone(),
             function,
-            role,
+            is_supervised: options.properties().is_supervised,
             surrounding: nesting::surrounding(),
         }
     }
@@ -39,10 +40,10 @@ impl Compensation {
         // A shutdown drops a leader's work at once, before it ends the lease.
         let is_stopped = |lease: &LeaseInner| {
             lease.snapshot().apparent().loss().is_some()
-                || (lease.options.role == Role::Leader && lease.context.is_closed_to(Caller::Outside))
+                || (lease.options.properties().is_open_ended && lease.context.is_closed_to(Caller::Outside))
         };
         let mut leases = self.lease.inners().chain(self.surrounding.iter().map(Lease::inner));
-        let is_dropped_job = self.role != Role::Call && !std::thread::panicking();
+        let is_dropped_job = self.is_supervised && !std::thread::panicking();
         if is_dropped_job || leases.any(is_stopped) {
             self.lease
                 .inner()

@@ -8,7 +8,7 @@ use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::state::LeaseInner;
-use crate::options::{Caller, Role};
+use crate::options::Caller;
 
 /// Returns when a call that has `lease` must stop waiting for its other locks.
 pub(super) async fn of_wait(lease: Lease) -> LockError {
@@ -21,7 +21,7 @@ pub(super) async fn of_wait(lease: Lease) -> LockError {
             // The loss of the lease ends this wait.
             pending::<()>().await;
         }
-        if inner.options.role == Role::Call {
+        if !inner.options.properties().is_supervised {
             refusals::record(context);
         }
     };

@@ -12,7 +12,6 @@ use super::Hold;
 use crate::context::warnings::FunctionWarning;
 use crate::lease::Lease;
 use crate::lease::state::Validity;
-use crate::options::Role;
 use crate::telemetry::stuck::LONG_BODY;
 
 /// What a call is doing while it keeps its locks.
@@ -64,7 +63,7 @@ impl Hold {
         for lease in self.own_leases() {
             let options = &lease.inner().options;
             match options.max_hold {
-                _ if options.role == Role::Leader => return None,
+                _ if options.properties().is_open_ended => return None,
                 // The body may take this long. But if it is not polled, or continues after a loss,
                 // the end of this lease does not free the others.
                 Some(max_hold) => planned = planned.max(max_hold),

@@ -15,7 +15,7 @@ use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
 use crate::lease::release::{self, PendingRelease, ReleaseOutcome, Until};
 use crate::lease::state::{LeaseInner, NewLease};
-use crate::options::{LockMode, ResolvedOptions, Role};
+use crate::options::{LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldEnd;
 
@@ -105,9 +105,10 @@ impl LeaseHandle {
         let context = Arc::clone(&active_leases.context);
         let clock = active_leases.background.clock;
         let waited = || grant.granted_at.since(started);
-        let telemetry = match options.lease.role {
-            Role::Leader => telemetry.elected(grant.claim.key(), grant.fence, waited),
-            _ => telemetry.granted(grant.claim.key(), &context.owner, grant.fence, waited),
+        let telemetry = if options.lease.properties().is_logged_as_election {
+            telemetry.elected(grant.claim.key(), grant.fence, waited)
+        } else {
+            telemetry.granted(grant.claim.key(), &context.owner, grant.fence, waited)
         };
         let lease = Arc::new(LeaseInner::new(grant, options.lease, context, clock, telemetry));
         active_leases.watch(&lease);
@@ -167,7 +168,7 @@ impl LeaseHandle {
         }
         let lease = self.inner();
         let limit = lease.context.request_limit();
-        let has_limit = lease.options.role == Role::Call && limit < Duration::MAX;
+        let has_limit = !lease.options.properties().is_supervised && limit < Duration::MAX;
         let deadline = has_limit.then(|| Deadline::after(self.background(), limit));
         Some(CallRelease { release, deadline })
     }
@@ -195,8 +196,8 @@ impl LeaseHandle {
         } else if state == HandleState::Owner {
             // A job that returns may leave a closure to finish, but a leader's closure may never
             // finish.
-            let is_stopped = lease.options.role != Role::Call && end != HoldEnd::Completed;
-            if is_stopped || lease.options.role == Role::Leader {
+            let is_stopped = lease.options.properties().is_supervised && end != HoldEnd::Completed;
+            if is_stopped || lease.options.properties().is_open_ended {
                 lease.stop();
             }
             self.active_leases.store_result(&lease)

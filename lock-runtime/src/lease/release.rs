@@ -20,7 +20,7 @@ use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::renewal::explain_loss;
 use crate::lease::state::{Ending, LeaseInner};
-use crate::options::{Caller, Role};
+use crate::options::Caller;
 use crate::telemetry::metrics::HoldEnd;
 
 /// A lock held for this long is likely to have waiters.
@@ -394,7 +394,7 @@ async fn send_release(
     written: &[Arc<Notify>],
 ) -> ReleaseOutcome {
     let mut claim = lease.claim.clone();
-    claim.is_contended |= lease.options.role == Role::Leader || held_for >= LONG_HOLD;
+    claim.is_contended |= lease.options.properties().is_open_ended || held_for >= LONG_HOLD;
     let reply = release_each(leases, &claim, lease.after_release(), lease.options.ttl, begin, written).await;
     if reply.is_ok() && lease.context.outages.has_failures() {
         lease.context.outages.record_reply(claim.keys.all(), lease.clock.now());

@@ -38,7 +38,7 @@ use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
 use crate::manager::holder_stream::Holders;
-use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions, Role};
+use crate::options::{CallOptions, Caller, OnConflict, ResolvedOptions};
 use crate::sync::Mutex;
 use crate::telemetry;
 use crate::telemetry::metrics::AcquireMetrics;
@@ -466,7 +466,7 @@ impl ManagerInner {
             Ok(Acquisition::Lease(handle)) => metrics.finish(Ok(handle.inner().granted_at.since_origin())),
             Ok(Acquisition::Cached(_) | Acquisition::Unlocked(_)) => metrics.discard(),
             Err(error) => {
-                if matches!(error, LockError::ShutDown { .. }) && options.lease.role == Role::Call {
+                if matches!(error, LockError::ShutDown { .. }) && !options.lease.properties().is_supervised {
                     refusals::record(&self.context);
                 }
                 metrics.finish(Err(error));

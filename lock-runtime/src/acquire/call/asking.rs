@@ -13,7 +13,7 @@ use crate::acquire::wait_queues::Queues;
 use crate::backend::{AcquireRequest, Acquired, Claim, POSITION_TTL, QueueRequest, SubscribeTo, WaitsFor};
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
-use crate::options::{LockMode, Role};
+use crate::options::LockMode;
 use crate::telemetry::Telemetry;
 
 /// The maximum size of a cached result that each call fetches for itself. Concurrent calls share
@@ -66,7 +66,7 @@ impl AcquireCall<'_> {
                 waited: outgoing.waited,
                 max_wait: self.options.wait.holder.unwrap_or_default(),
                 max_result_len: self.options.accepts_result.then_some(SMALL_RESULT_LEN),
-                is_job: self.options.lease.role == Role::Job,
+                may_exceed_memory_limit: self.options.lease.properties().may_exceed_memory_limit,
                 queue: self.position.as_ref().map(|position| position.request),
             },
             contended: self.contended.keys.clone(),

@@ -31,8 +31,7 @@ async fn position_is_kept_for_as_long_as_it_was_taken() {
 
 #[tokio::test(start_paused = true)]
 async fn readers_and_jobs_leave_no_position() {
-    let mut job = resolved(&waiting(LONG));
-    (job.lease.role, job.head_start) = (crate::options::Role::Job, ms(10));
+    let job = resolved(&waiting(LONG).for_job(ms(10)));
     for options in [resolved(&waiting(LONG).shared()), job] {
         let (backend, manager) = refusing(AT_ONCE).manager();
         give_up_after(100, &manager, "k", &options).await;

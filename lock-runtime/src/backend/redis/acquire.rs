@@ -177,7 +177,11 @@ impl RedisBackend {
         let keys = claim.keys.all();
         let names = self.names();
         let result = request.max_result_len.map(|_| names.result(claim.name()));
-        let script = if request.is_job { &ACQUIRE_FOR_JOB } else { &ACQUIRE };
+        let script = if request.may_exceed_memory_limit {
+            &ACQUIRE_FOR_JOB
+        } else {
+            &ACQUIRE
+        };
         let script = script
             .keys(3 * keys.len() + 1 + usize::from(result.is_some()))
             .args(keys.iter().map(|key| self.lock_keys(key.name())))

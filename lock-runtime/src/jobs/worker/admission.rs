@@ -25,7 +25,7 @@ use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::state::{LeaseInner, Stop};
 use crate::manager::LockManager;
-use crate::options::{CallOptions, Caller, LeaseOptions, OnLost, Role};
+use crate::options::{CallOptions, Caller, LeaseOptions, OnLost};
 use crate::sync::Mutex;
 use crate::telemetry::stuck::LONG_WAIT;
 
@@ -215,7 +215,7 @@ impl Admission {
 
     /// A wait that ends without the lock is no failure of the job, which takes another turn later.
     async fn acquire_lower(&self, attribute: &mut Attribute, hold: &mut Hold) -> Result<(), RunReport> {
-        attribute.options.role = Role::LowerLockOfJob;
+        attribute.options = attribute.options.below_job();
         let keys = Vec::from_iter(attribute.all_keys().cloned());
         let function = attribute.options.site.function;
         let warn = |keys: &[Key]| super::telemetry::lower_lock_busy(&self.manager.0.context, &self.job, keys, function);
