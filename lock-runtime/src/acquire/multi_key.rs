@@ -41,19 +41,27 @@ struct Taken<'a> {
 }
 
 impl Taken<'_> {
-    /// Releases the steps. Returns false if a release may still reach the server later.
-    async fn release(&mut self, deadline: &Deadline) -> bool {
+    /// Call this before the steps are requested.
+    fn add(&mut self, steps: &[Claim]) {
+        self.steps.extend_from_slice(steps);
+    }
+
+    /// Call this if the steps hold no lock, or if their locks are kept.
+    fn forget(&mut self) {
+        self.steps.clear();
+    }
+
+    /// Releases the steps. They remain if a release may still reach the server later.
+    async fn release(&mut self, deadline: &Deadline) {
         let backend = &self.leases.context.backend;
         let background = &self.leases.background;
         let parts: Vec<_> = self.steps.iter().flat_map(|step| step.parts().into_owned()).collect();
         let release = |part| backend.release(part, Release::new(AfterRelease::Nothing), self.ttl);
         let in_time = deadline.within(background.latency.at_least(SLOW_RELEASE));
         let replies = in_time.limit(join_all(parts.iter().map(release))).await;
-        let is_confirmed = replies.is_ok_and(|replies| replies.iter().all(Result::is_ok));
-        if is_confirmed {
-            self.steps.clear();
+        if replies.is_ok_and(|replies| replies.iter().all(Result::is_ok)) {
+            self.forget();
         }
-        is_confirmed
     }
 }
 
@@ -78,93 +86,174 @@ pub(super) async fn acquire(
     timeout: Duration,
 ) -> BackendResult<Acquired> {
     let context = &leases.context;
-    let ttl = request.ttl;
-    let backend = &context.backend;
     let deadline = Deadline::after(&leases.background, timeout);
-    let steps = backend.steps(claim);
+    let steps = context.backend.steps(claim);
     if steps.len() < 2 {
-        return backend.acquire(claim, request, timeout).await;
+        return context.backend.acquire(claim, request, timeout).await;
     }
-    let is_contended = |step: &Claim| {
-        let mut keys = contended.iter().filter_map(|index| claim.keys.all().get(*index));
-        keys.any(|key| step.keys.contain(key.name()))
-    };
-    let send = async |step: &Claim, only_looks| {
-        let queue = request.queue.map(|queue| QueueRequest {
-            waits_for: within_step(queue.waits_for, claim, step),
-            only_looks,
-            ..queue
-        });
-        backend
-            .acquire(step, &AcquireRequest { queue, ..*request }, deadline.left())
-            .await
-    };
-    let mut taken = Taken {
+    let attempt = Attempt {
         leases,
-        steps: Vec::new(),
-        ttl,
+        claim,
+        request,
+        contended,
+        steps,
+        deadline,
     };
-    // The steps are requested in rounds. A round starts only if the previous one was granted.
-    let mut round_ends = vec![steps.len()];
-    let has_position = request.queue.is_some() && context.capabilities.has_wait_queues;
-    if has_position {
-        // First check that the contended keys are free, without locking them. Locking a key and
-        // releasing it again would lose the call's position in that key's queue.
-        taken.steps = steps.iter().filter(|step| is_contended(step)).cloned().collect();
-        let looks = taken.steps.iter().map(|step| send(step, true));
-        let replies = join_all(looks).await;
-        let refusal = merge_refusals(claim, taken.steps.iter().cloned().zip(replies).collect())?;
+    if request.queue.is_some() && context.capabilities.has_wait_queues {
+        attempt.acquire_with_position().await
+    } else {
+        attempt.acquire_in_rounds(timeout).await
+    }
+}
+
+/// One attempt to acquire a claim that has several steps.
+struct Attempt<'a> {
+    leases: &'a Arc<ActiveLeases>,
+    claim: &'a Claim,
+    request: &'a AcquireRequest,
+    contended: &'a [usize],
+    steps: Vec<Claim>,
+    deadline: Deadline,
+}
+
+impl Attempt<'_> {
+    /// First checks that the contended keys are free, without locking them. Locking a key and
+    /// releasing it again would lose the call's position in that key's queue.
+    async fn acquire_with_position(&self) -> BackendResult<Acquired> {
+        let refusal = self.look_at_contended().await?;
         if !refusal.holders.is_empty() {
-            taken.steps.clear();
             return Ok(Acquired::Refused(refusal));
         }
-    } else if leases.background.latency.get() * 4 <= timeout {
-        // Without wait queues, two calls could livelock, each getting only some of its keys. To
-        // avoid that, all calls lock their first key and their contended keys in the same order.
-        let ends = (1..steps.len()).filter(|end| *end == 1 || is_contended(&steps[end - 1]));
-        round_ends.splice(..0, ends);
-    }
-    let mut replies = Vec::new();
-    let started = leases.background.clock.now();
-    for (done, end) in (0..).zip(round_ends) {
-        // The ttl runs from the first round. If two more rounds would exceed a third of the ttl or
-        // half of the timeout, request all remaining locks now.
-        let limit = (ttl / 3).min(timeout / 2);
-        let is_late = done > 0 && leases.background.clock.now().since(started) / done * (done + 2) > limit;
-        let end = if is_late { steps.len() } else { end };
-        taken.steps = steps[..end].to_vec();
-        let round = steps[replies.len()..end]
-            .iter()
-            .map(|step| async { (step.clone(), send(step, false).await) });
-        collect_round(leases, round.collect(), &mut replies, ttl, started).await;
-        if is_late || !replies.iter().all(is_granted) {
-            break;
+        let mut taken = self.nothing_taken();
+        let mut replies = Vec::new();
+        let started = self.leases.background.clock.now();
+        taken.add(&self.steps);
+        self.request_round(&self.steps, &mut replies, started).await;
+        let acquired = self.keep_or_release(replies, &mut taken).await?;
+        if taken.steps.is_empty() {
+            return Ok(acquired);
         }
-    }
-    let grants: Vec<_> = replies.iter().filter_map(grant_of).collect();
-    let refusal = merge_refusals(claim, replies);
-    let outcome = match refusal {
-        Ok(refusal) if refusal.holders.is_empty() => common_grant(leases, &grants, ttl, &deadline).await,
-        Ok(refusal) => {
-            // The steps that were refused keep their positions.
-            taken.steps = grants.into_iter().map(|grant| grant.step).collect();
-            Ok(Acquired::Refused(refusal))
-        }
-        Err(failure) => Err(failure),
-    };
-    if let Ok(Acquired::Granted { .. }) = outcome {
-        taken.steps.clear();
-    } else if !taken.release(&deadline).await && outcome.is_ok() && has_position {
-        // The release may still arrive. Return an error, so that the call retries with a new claim,
-        // which the late release cannot affect.
-        taken.steps = steps;
-        return Err(BackendError::transient(
+        // The release may still arrive. Give up every position and return an error, so that the
+        // call retries with a new claim, which the late release cannot affect.
+        taken.forget();
+        taken.add(&self.steps);
+        Err(BackendError::transient(
             Away::No,
             "the server did not confirm the rollback of an attempt that could not lock all of the call's keys; check \
              the server's load and the network",
-        ));
+        ))
     }
-    outcome
+
+    /// Requests the steps in rounds, each of which starts only if the previous one was granted.
+    async fn acquire_in_rounds(&self, timeout: Duration) -> BackendResult<Acquired> {
+        let clock = &self.leases.background.clock;
+        let mut taken = self.nothing_taken();
+        let mut replies = Vec::new();
+        let started = clock.now();
+        // The ttl runs from the first round. If two more rounds would exceed a third of the ttl or
+        // half of the timeout, all remaining locks are requested at once.
+        let limit = (self.request.ttl / 3).min(timeout / 2);
+        for (done, end) in (0..).zip(self.round_ends(timeout)) {
+            let is_late = done > 0 && clock.now().since(started) / done * (done + 2) > limit;
+            let end = if is_late { self.steps.len() } else { end };
+            let round = &self.steps[replies.len()..end];
+            taken.add(round);
+            self.request_round(round, &mut replies, started).await;
+            if is_late || !replies.iter().all(is_granted) {
+                break;
+            }
+        }
+        self.keep_or_release(replies, &mut taken).await
+    }
+
+    /// Without wait queues, two calls could livelock, each getting only some of its keys. To avoid
+    /// that, all calls lock their first key and their contended keys in the same order.
+    fn round_ends(&self, timeout: Duration) -> Vec<usize> {
+        let all = self.steps.len();
+        if self.leases.background.latency.get() * 4 > timeout {
+            return vec![all];
+        }
+        let ends_round = |end: &usize| *end == 1 || *end == all || self.is_contended(&self.steps[end - 1]);
+        (1..=all).filter(ends_round).collect()
+    }
+
+    async fn look_at_contended(&self) -> BackendResult<Refusal> {
+        let steps: Vec<_> = self
+            .steps
+            .iter()
+            .filter(|step| self.is_contended(step))
+            .cloned()
+            .collect();
+        // A release can grant a lock to a step's position at any time.
+        let mut taken = self.nothing_taken();
+        taken.add(&steps);
+        let replies = join_all(steps.iter().map(|step| self.send(step, true))).await;
+        let refusal = merge_refusals(self.claim, steps.into_iter().zip(replies).collect())?;
+        taken.forget();
+        Ok(refusal)
+    }
+
+    async fn request_round(&self, steps: &[Claim], replies: &mut Vec<StepReply>, started: BootInstant) {
+        let round = steps
+            .iter()
+            .map(|step| async { (step.clone(), self.send(step, false).await) });
+        collect_round(self.leases, round.collect(), replies, self.request.ttl, started).await;
+    }
+
+    async fn send(&self, step: &Claim, only_looks: bool) -> BackendResult<Acquired> {
+        let queue = self.request.queue.map(|queue| QueueRequest {
+            waits_for: within_step(queue.waits_for, self.claim, step),
+            only_looks,
+            ..queue
+        });
+        let request = AcquireRequest { queue, ..*self.request };
+        self.leases
+            .context
+            .backend
+            .acquire(step, &request, self.deadline.left())
+            .await
+    }
+
+    /// Keeps the locks if all steps were granted, and otherwise releases them. Steps whose release
+    /// is not confirmed remain in `taken`.
+    async fn keep_or_release(&self, replies: Vec<StepReply>, taken: &mut Taken<'_>) -> BackendResult<Acquired> {
+        let grants: Vec<_> = replies.iter().filter_map(grant_of).collect();
+        let outcome = match merge_refusals(self.claim, replies) {
+            Ok(refusal) if refusal.holders.is_empty() => {
+                common_grant(self.leases, &grants, self.request.ttl, &self.deadline).await
+            }
+            Ok(refusal) => {
+                // The steps that were refused keep their positions.
+                taken
+                    .steps
+                    .retain(|step| grants.iter().any(|grant| grant.step.key() == step.key()));
+                Ok(Acquired::Refused(refusal))
+            }
+            Err(failure) => Err(failure),
+        };
+        if let Ok(Acquired::Granted { .. }) = outcome {
+            taken.forget();
+        } else {
+            taken.release(&self.deadline).await;
+        }
+        outcome
+    }
+
+    fn is_contended(&self, step: &Claim) -> bool {
+        let mut keys = self
+            .contended
+            .iter()
+            .filter_map(|index| self.claim.keys.all().get(*index));
+        keys.any(|key| step.keys.contain(key.name()))
+    }
+
+    fn nothing_taken(&self) -> Taken<'_> {
+        Taken {
+            leases: self.leases,
+            steps: Vec::new(),
+            ttl: self.request.ttl,
+        }
+    }
 }
 
 /// Translates an index into the keys of `claim` to one into the keys of `step`.
