@@ -1,10 +1,22 @@
 //! [`Admission`]: takes a leased job to the start of its body, for which it needs its locks and a
 //! slot.
+//!
+//! ```text
+//!  leased without a slot   leased with a slot
+//!     │                       │
+//!     ▼     gets a slot       ▼      has its locks              its result is sent
+//!  Waiting ─────────────► Acquiring ───────────────► Running ──────────────────────► Finished
+//!     ▲                       │
+//!     └───────────────────────┘
+//!      parks, gets no reply, or goes back to the queue
+//! ```
+//!
+//! What the server must be told of the job is in its [`JobLease`], which outlives the job's task.
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -45,14 +57,72 @@ pub(super) struct Admission {
     lease: JobLease,
     manager: LockManager,
     slots: Arc<Slots>,
-    /// `None` while the job waits for its lock, and after its run.
-    slot: Mutex<Option<Slot>>,
-    /// The lease of the job's locks and what its loss does, once the body may start.
-    lock: OnceLock<(Lease, OnLost)>,
-    /// True once the worker's grace period has ended.
-    is_stopped: AtomicBool,
+    /// The job's task changes it, and the worker reads it and stops the run.
+    stage: Mutex<Stage>,
+}
+
+enum Stage {
+    /// The job has no slot.
+    Waiting,
+    /// The job has a slot, but not yet all of its locks.
+    Acquiring(Slot),
+    /// The body may start, or has started.
+    Running(Slot, Run),
+    /// The slot is free again.
+    Finished(Run),
+}
+
+#[derive(Clone)]
+struct Run {
+    /// The lease of the job's locks.
+    lock: Lease,
+    on_lost: OnLost,
+    /// True if the end of the worker's grace period has ended the lease.
+    is_stopped: bool,
     /// True if a retry cannot help.
-    has_permanent_error: AtomicBool,
+    has_permanent_error: bool,
+}
+
+impl Stage {
+    fn start(&mut self, run: Run) {
+        debug_assert!(matches!(self, Self::Acquiring(_)), "a job starts once, in a slot");
+        *self = match mem::replace(self, Self::Waiting) {
+            Self::Acquiring(slot) => Self::Running(slot, run),
+            other => other,
+        };
+    }
+
+    fn take_slot(&mut self) -> Option<Slot> {
+        let (next, slot) = match mem::replace(self, Self::Waiting) {
+            Self::Acquiring(slot) => (Self::Waiting, Some(slot)),
+            Self::Running(slot, run) => (Self::Finished(run), Some(slot)),
+            without_slot @ (Self::Waiting | Self::Finished(_)) => (without_slot, None),
+        };
+        *self = next;
+        slot
+    }
+
+    fn run_mut(&mut self) -> Option<&mut Run> {
+        match self {
+            Self::Waiting | Self::Acquiring(_) => None,
+            Self::Running(_, run) | Self::Finished(run) => Some(run),
+        }
+    }
+}
+
+impl Run {
+    fn loss(&self) -> Option<LostReason> {
+        if self.is_stopped {
+            return Some(LostReason::Shutdown);
+        }
+        self.lock.inners().find_map(|lease| lease.snapshot().validity.loss())
+    }
+
+    /// Returns true if a body with `"continue"` has seen its stop. Its output stands, but may only
+    /// be its answer to that.
+    fn has_given_up(&self) -> bool {
+        !self.on_lost.drops_body() && self.lock.inners().any(|lease| lease.snapshot().stop == Stop::Noticed)
+    }
 }
 
 /// How a job has got its top lock.
@@ -75,19 +145,21 @@ impl Admission {
             lease,
             manager,
             slots,
-            slot: Mutex::new(slot),
-            lock: OnceLock::new(),
-            is_stopped: AtomicBool::new(false),
-            has_permanent_error: AtomicBool::new(false),
+            stage: Mutex::new(slot.map_or(Stage::Waiting, Stage::Acquiring)),
         }
     }
 
     pub(super) fn has_slot(&self) -> bool {
-        self.slot.lock().is_some()
+        matches!(*self.stage.lock(), Stage::Acquiring(_) | Stage::Running(..))
+    }
+
+    /// Returns a copy, so that the mutex is not held while a lease wakes tasks or logs.
+    fn run(&self) -> Option<Run> {
+        self.stage.lock().run_mut().cloned()
     }
 
     fn free_slot(&self) {
-        let slot = self.slot.lock().take();
+        let slot = self.stage.lock().take_slot();
         drop(slot);
     }
 
@@ -114,7 +186,12 @@ impl Admission {
         // Before the check, so that a worker or a manager that stops later finds the job.
         self.lease.count_as_started();
         if let Some(lease) = hold.lease() {
-            self.lock.get_or_init(|| (lease.clone(), options.on_lost));
+            self.stage.lock().start(Run {
+                lock: lease.clone(),
+                on_lost: options.on_lost,
+                is_stopped: false,
+                has_permanent_error: false,
+            });
         }
         if self.is_worker_stopping() {
             let report = self.returned();
@@ -192,20 +269,20 @@ impl Admission {
         let Ok(Some(slot)) = timeout(limit, self.slots.acquire(&self.job)).await else {
             return Err(RunReport::Returned(JobResult::NoSlot));
         };
-        *self.slot.lock() = Some(slot);
+        *self.stage.lock() = Stage::Acquiring(slot);
         Ok(())
     }
 
     async fn acquire_all_lower(&self, lower: &mut [Attribute], hold: &mut Hold) -> Result<(), RunReport> {
         // These waits can be long, and innocent jobs become suspect too.
-        if let Some(slot) = &mut *self.slot.lock() {
+        if let Stage::Acquiring(slot) = &mut *self.stage.lock() {
             slot.admit_other_suspects();
         }
         for attribute in lower {
             self.acquire_lower(attribute, hold).await?;
         }
         if self.job.is_suspect()
-            && let Some(slot) = &mut *self.slot.lock()
+            && let Stage::Acquiring(slot) = &mut *self.stage.lock()
             && !self.slots.exclude_other_suspects(slot)
         {
             return Err(self.returned());
@@ -282,17 +359,19 @@ impl Admission {
     }
 
     pub(super) fn has_started(&self) -> bool {
-        self.lock.get().is_some()
+        matches!(*self.stage.lock(), Stage::Running(..) | Stage::Finished(_))
     }
 
     /// Stops the body. Returns true if the caller must wait for the job's task instead of aborting
     /// it, because an abort would skip a compensation, or lose a failure or a tied commit.
     pub(super) fn stop(&self) -> bool {
-        let Some((lock, on_lost)) = self.lock.get() else {
+        let Some(Run { lock, on_lost, .. }) = self.run() else {
             return false;
         };
         let is_held = lock.is_held();
-        self.is_stopped.store(is_held, Ordering::Release);
+        if let Some(run) = self.stage.lock().run_mut() {
+            run.is_stopped = is_held;
+        }
         for lease in lock.inners() {
             lease.stop();
         }
@@ -307,17 +386,13 @@ impl Admission {
     }
 
     fn loss(&self) -> Option<LostReason> {
-        if self.is_stopped.load(Ordering::Acquire) {
-            return Some(LostReason::Shutdown);
-        }
-        let (lock, _) = self.lock.get()?;
-        lock.inners().find_map(|lease| lease.snapshot().validity.loss())
+        self.run()?.loss()
     }
 
     /// Returns true if a shutdown may have stopped the body, or made it fail.
     pub(super) fn was_shut_down(&self) -> bool {
-        let lock = self.lock.get().map(|(lock, _)| lock);
-        may_have_stopped_run(&self.manager.0.context, lock, self.loss())
+        let lock = self.run().map(|run| run.lock);
+        may_have_stopped_run(&self.manager.0.context, lock.as_ref(), self.loss())
     }
 
     pub(super) fn was_interrupted(&self) -> bool {
@@ -325,7 +400,7 @@ impl Admission {
     }
 
     pub(super) fn has_permanent_error(&self) -> bool {
-        self.has_permanent_error.load(Ordering::Relaxed)
+        self.run().is_some_and(|run| run.has_permanent_error)
     }
 
     /// Stores the result. The slot is free as soon as that is on its way, so that the worker's next
@@ -347,18 +422,14 @@ impl Runner for Admission {
     }
 
     fn record_success(&self) {
-        // The output of a body with `"continue"` stands, but it may only be its answer to the stop.
-        let has_given_up = |(lock, on_lost): &(Lease, OnLost)| {
-            !on_lost.drops_body() && lock.inners().any(|lease| lease.snapshot().stop == Stop::Noticed)
-        };
-        if !self.lock.get().is_some_and(has_given_up) {
+        if !self.run().is_some_and(|run| run.has_given_up()) {
             self.lease.record_success();
         }
     }
 
     fn record_permanent_error(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some((lock, _)) = self.lock.get() else { return };
+            let Some(Run { lock, .. }) = self.run() else { return };
             // A lost lease is always retried. The body may have met the loss before any renewal, as
             // a refused fencing token or tie.
             // An outage ends, or it costs the lease.
@@ -366,7 +437,9 @@ impl Runner for Admission {
             while extended.as_ref().is_err_and(LockError::is_unavailable) {
                 extended = lock.extend().await;
             }
-            self.has_permanent_error.store(extended.is_ok(), Ordering::Relaxed);
+            if let Some(run) = self.stage.lock().run_mut() {
+                run.has_permanent_error = extended.is_ok();
+            }
         })
     }
 }
