@@ -301,7 +301,7 @@ fn output_span(item: &Item) -> Span {
 fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let span = output_span(item);
-    let may_skip = plan.stack().any(|plan| plan.options.policy == Policy::Skip);
+    let may_skip = plan.stack().any(|plan| plan.options.policy.skips());
     let policy = if may_skip { Policy::Skip } else { plan.options.policy };
     if let Some(convert) = &plan.error {
         let convert_span = located(convert);
@@ -543,6 +543,14 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         Some(Permits::Expression(_)) => None,
     };
     let permits = permits.map(|permits| quote_spanned!(mixed_site()=> permits(#permits)));
+    let on_unavailable = match options.on_unavailable {
+        OnUnavailable::Fail => None,
+        OnUnavailable::Run => Some(quote!(run_when_unavailable())),
+    };
+    let on_lost = match options.on_lost {
+        OnLost::Abort => None,
+        OnLost::Continue => Some(quote!(continue_when_lost())),
+    };
     let setters = [
         duration_setter("ttl", options.ttl.as_ref()),
         wait,
@@ -550,8 +558,8 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         renew,
         duration_setter("max_hold", options.max_hold.as_ref()),
         duration_setter("hold_at_least", options.hold_at_least.as_ref()),
-        (options.on_unavailable == OnUnavailable::Run).then(|| quote!(run_when_unavailable())),
-        (options.on_lost == OnLost::Continue).then(|| quote!(continue_when_lost())),
+        on_unavailable,
+        on_lost,
         plan.compensation.as_ref().map(|_| quote!(compensate())),
         options.reentrant.then(|| quote!(reentrant())),
         options.shared.then(|| quote!(shared())),

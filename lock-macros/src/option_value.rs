@@ -14,12 +14,48 @@ pub(crate) enum Key {
     Expression(Expr),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The policies have no `==`, so that the compiler asks about a new one wherever they differ.
+#[derive(Debug, Clone, Copy)]
+#[cfg_attr(test, derive(PartialEq))]
 pub(crate) enum Policy {
     Fail,
     Retry,
     Skip,
     Queue,
+}
+
+impl Policy {
+    /// Returns true if the call waits for a held lock.
+    pub(crate) fn waits(self) -> bool {
+        match self {
+            Self::Retry => true,
+            Self::Fail | Self::Skip | Self::Queue => false,
+        }
+    }
+
+    /// Returns true if a conflict drops the call, so that its body never runs.
+    pub(crate) fn gives_up(self) -> bool {
+        match self {
+            Self::Fail | Self::Skip => true,
+            Self::Retry | Self::Queue => false,
+        }
+    }
+
+    /// Returns true if a conflict returns `Ok` without a result.
+    pub(crate) fn skips(self) -> bool {
+        match self {
+            Self::Skip => true,
+            Self::Fail | Self::Retry | Self::Queue => false,
+        }
+    }
+
+    /// Returns true if the function is a job.
+    pub(crate) fn enqueues(self) -> bool {
+        match self {
+            Self::Queue => true,
+            Self::Fail | Self::Retry | Self::Skip => false,
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -55,16 +91,38 @@ pub(crate) enum Permits {
     Expression(Expr),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
+#[cfg_attr(test, derive(PartialEq))]
 pub(crate) enum OnUnavailable {
     Fail,
     Run,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+impl OnUnavailable {
+    /// Returns true if the body can run without its lock.
+    pub(crate) fn runs_unlocked(self) -> bool {
+        match self {
+            Self::Run => true,
+            Self::Fail => false,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+#[cfg_attr(test, derive(PartialEq))]
 pub(crate) enum OnLost {
     Abort,
     Continue,
+}
+
+impl OnLost {
+    /// Returns true if a lost lease drops the body.
+    pub(crate) fn aborts(self) -> bool {
+        match self {
+            Self::Abort => true,
+            Self::Continue => false,
+        }
+    }
 }
 
 pub(crate) enum Value {
@@ -208,7 +266,7 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
         ));
     }
     let policy = one_of(name, value, "policy", "policies", &policies)?;
-    if policy == Policy::Queue {
+    if policy.enqueues() {
         // This crate's unit tests may use `"queue"` even if the Cargo feature is off.
         needs_feature("\"queue\"", "queue", cfg!(any(feature = "queue", test)))?;
     }

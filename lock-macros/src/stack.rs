@@ -3,11 +3,13 @@
 //! The compiler would expand them from the top down, which makes the lowest one lock first. So the
 //! top one takes the others off the function, and expands all of them.
 
+use std::mem::discriminant;
+
 use crate::args::{self, Args};
 use crate::check;
 use crate::error::Errors;
 use crate::item::Item;
-use crate::option_value::{Key, OnLost, OnUnavailable, Policy};
+use crate::option_value::{Key, OnLost};
 use crate::plan::Plan;
 use crate::queue_check;
 use crate::syntax::{head, is_inert, without_group};
@@ -80,7 +82,7 @@ pub(crate) fn check(top: Args, lower: Vec<Args>, item: Option<&Item>, errors: &m
     let lower: Vec<_> = lower.into_iter().map(|args| check::check(args, item, errors)).collect();
     let mut top = top?;
     for mut plan in lower.into_iter().collect::<Option<Vec<_>>>()? {
-        if top.options.policy == Policy::Queue {
+        if top.options.policy.enqueues() {
             for key in &plan.keys {
                 queue_check::check_key(key, errors);
             }
@@ -100,8 +102,7 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
     let error = |args: &Args| args.error.as_ref().map(|given| given.at.to_string());
     let policy = args.policy();
     let is_below_once = any(&|upper| upper.has("once"));
-    let limits_own_queue =
-        args.has("permits") && any(&|upper| upper.policy() == Policy::Queue && has_same_lock(upper, args));
+    let limits_own_queue = args.has("permits") && any(&|upper| upper.policy().enqueues() && has_same_lock(upper, args));
     let rules = [
         (
             "compensate",
@@ -110,22 +111,24 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
         ),
         (
             "on_lost",
-            upper.first().is_some_and(|top| on_lost(top) != on_lost(args)),
+            upper
+                .first()
+                .is_some_and(|top| discriminant(&on_lost(top)) != discriminant(&on_lost(args))),
             "all locks of a function protect the same body: write the same `on_lost` in each attribute",
         ),
         (
             "on_conflict",
-            policy == Policy::Queue && !upper.is_empty(),
+            policy.enqueues() && !upper.is_empty(),
             "only the top attribute can enqueue a job: move this one to the top, or write `on_conflict = \"retry\"`",
         ),
         (
             "on_conflict",
-            matches!(policy, Policy::Fail | Policy::Skip) && any(&|upper| upper.policy() == Policy::Queue),
+            policy.gives_up() && any(&|upper| upper.policy().enqueues()),
             "a job must wait for its lower locks: write `on_conflict = \"retry\"` in this attribute",
         ),
         (
             "on_conflict",
-            policy == Policy::Skip && is_below_once,
+            policy.skips() && is_below_once,
             "a skipped call has no result for the `once` above: move this attribute above it, or write \
              `on_conflict = \"retry\"`",
         ),
@@ -136,12 +139,12 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
         ),
         (
             "once",
-            args.has("once") && any(&|upper| upper.policy() == Policy::Queue),
+            args.has("once") && any(&|upper| upper.policy().enqueues()),
             "a queued call has no result to cache: move this attribute to a function that the job calls",
         ),
         (
             "on_unavailable",
-            args.on_unavailable() == OnUnavailable::Run && any(&|upper| upper.policy() == Policy::Queue),
+            args.on_unavailable().runs_unlocked() && any(&|upper| upper.policy().enqueues()),
             "a job waits for its lower locks, also during an outage: leave `on_unavailable` out, or move this \
              attribute to a function that the job calls",
         ),

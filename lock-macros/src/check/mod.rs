@@ -6,7 +6,7 @@ use crate::compensation;
 use crate::duration::{MIN_TTL, display};
 use crate::error::Errors;
 use crate::item::Item;
-use crate::option_value::{Key as KeyOption, OnLost, OnUnavailable, Permits, Policy, Renew, Time};
+use crate::option_value::{Key as KeyOption, OnLost, Permits, Renew, Time};
 use crate::placeholder_expr;
 use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
@@ -48,7 +48,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     let on_unavailable = args.on_unavailable();
     let keys = check_keys(args.keys, item, &args.variables, errors);
     let keys = args.key_list.map(|given| vec![Key::List(given.value)]).or(keys);
-    if policy == Policy::Queue {
+    if policy.enqueues() {
         for key in keys.iter().flatten() {
             queue_check::check_key(key, errors);
         }
@@ -178,25 +178,25 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
         None => "the default `on_conflict = \"fail\"`".to_owned(),
     };
     for name in &args.written {
-        let (of, problem, advice) = match name.to_string().as_str() {
+        let (applies, problem, advice) = match name.to_string().as_str() {
             "wait" | "backoff" => (
-                Policy::Retry,
+                args.policy().waits(),
                 format!("has no effect with {written}, which never waits"),
                 "write `on_conflict = \"retry\"`",
             ),
             "retry_delay" | "retry_if" | "attempts" | "coalesce" => (
-                Policy::Queue,
+                args.policy().enqueues(),
                 format!("only applies to queued jobs, so it has no effect with {written}"),
                 "write `on_conflict = \"queue\"`",
             ),
             "formerly" if !args.has("once") => (
-                Policy::Queue,
+                args.policy().enqueues(),
                 "only applies to queued jobs and cached results".to_owned(),
                 "use it with `on_conflict = \"queue\"` or `once`",
             ),
             _ => continue,
         };
-        if args.policy() != of {
+        if !applies {
             let message = format!("`{name}` {problem}: {advice}, or leave `{name}` out");
             errors.at(name.span(), message);
         }
@@ -217,7 +217,7 @@ fn check_fingerprint_needs_once(args: &Args, errors: &mut Errors) {
 fn check_compensate_needs_abort(args: &Args, errors: &mut Errors) {
     if args.compensate.is_some()
         && let Some(on_lost) = &args.on_lost
-        && on_lost.value == OnLost::Continue
+        && !on_lost.value.aborts()
     {
         errors.at(
             later(args, ["on_lost", "compensate"]),
@@ -303,7 +303,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
     let is_used = |option: &str| match option {
         "key" => args.keys.len() > 1,
         "keys" => args.key_list.is_some(),
-        "on_conflict" => args.policy() == Policy::Queue,
+        "on_conflict" => args.policy().enqueues(),
         "shared" => args.shared.as_ref().is_some_and(|given| given.value),
         // `permits = 1` is an exclusive lock, so it can be combined with `once` and `"queue"`.
         "permits" => args
@@ -312,7 +312,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
             .is_some_and(|given| !matches!(given.value, Permits::Number(1))),
         "reentrant" => args.reentrant.as_ref().is_some_and(|given| given.value),
         "once" => args.once.is_some(),
-        "on_unavailable" => args.on_unavailable() == OnUnavailable::Run,
+        "on_unavailable" => args.on_unavailable().runs_unlocked(),
         _ => false,
     };
     for (options, message) in EXCLUSIVE {

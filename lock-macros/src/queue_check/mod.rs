@@ -5,7 +5,7 @@ use crate::args::Args;
 use crate::borrowed_types::{self, Found, owned, ungrouped, written};
 use crate::error::Errors;
 use crate::item::Item;
-use crate::option_value::{Policy, Time};
+use crate::option_value::Time;
 use crate::param_attributes;
 use crate::params::{Param, ParamKind};
 use crate::plan::{Argument, Key, QueuePlan, Stored};
@@ -33,7 +33,7 @@ const BORROWED_STATE: &str = "`self` and `#[state]` values cannot contain borrow
 
 /// Returns the job options, or `None` if `on_conflict` is not `"queue"` or a check failed.
 pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<QueuePlan> {
-    let Some(policy) = args.on_conflict.as_ref().filter(|given| given.value == Policy::Queue) else {
+    let Some(policy) = args.on_conflict.as_ref().filter(|given| given.value.enqueues()) else {
         // Skip this check if the value of `on_conflict` is invalid, because the user may have meant
         // "queue".
         if args.on_conflict.is_some() || !args.has("on_conflict") {
