@@ -23,10 +23,17 @@ const CATALOG: &str = "SELECT string_agg(line, E'\n' ORDER BY line) FROM (
         ARRAY(SELECT unnest(proacl)::text ORDER BY 1))
     FROM pg_proc WHERE pronamespace = 'distributed_lock'::regnamespace) objects (line)";
 
-/// A `DROP` for each object that can be dropped by itself.
+/// A `DROP` for each object that can be dropped by itself, for all tables, and for all sequences.
 const DROPS: &str = "SELECT format('DROP %s %s CASCADE',
         CASE relkind WHEN 'r' THEN 'TABLE' WHEN 'S' THEN 'SEQUENCE' ELSE 'INDEX' END, oid::regclass)
     FROM pg_class WHERE relnamespace = 'distributed_lock'::regnamespace AND relname NOT LIKE '%pkey'
+    UNION ALL
+    SELECT format('ALTER TABLE %s DROP CONSTRAINT %I', conrelid::regclass, conname)
+    FROM pg_constraint WHERE connamespace = 'distributed_lock'::regnamespace AND contype IN ('p', 'c')
+    UNION ALL
+    SELECT format('DROP %s %s CASCADE', CASE relkind WHEN 'r' THEN 'TABLE' ELSE 'SEQUENCE' END,
+        string_agg(oid::regclass::text, ', '))
+    FROM pg_class WHERE relnamespace = 'distributed_lock'::regnamespace AND relkind IN ('r', 'S') GROUP BY relkind
     UNION ALL
     SELECT format('DROP ROUTINE %s CASCADE', oid::regprocedure)
     FROM pg_proc WHERE pronamespace = 'distributed_lock'::regnamespace";
@@ -178,4 +185,30 @@ async fn install_under_publication_warns_and_its_advice_restarts_replication() {
     primary.sql("INSERT INTO bookings VALUES (7)");
     subscriber.sql(SCHEMA);
     eventually("the booking", TIMEOUT, async || subscriber.sql("TABLE bookings") == "7").await;
+}
+
+#[tokio::test]
+async fn connect_restores_primary_key() {
+    let database = TestDatabase::new();
+    session(&database.url(), SCHEMA).await;
+    database.sql("ALTER TABLE distributed_lock.expiring_value DROP CONSTRAINT expiring_value_pkey");
+    let locks = connect(&database.url()).await;
+    assert_eq!(pay(&locks, 1).await.unwrap(), 1);
+    assert_eq!(pay(&locks, 2).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn role_is_told_of_missing_version_and_can_lock_after_all_relations_are_restored() {
+    let server = PostgresServer::start();
+    server.sql(&format!("CREATE ROLE limited LOGIN; {SCHEMA} {}", grants_from_guide()));
+    let url = server.url().replace("shop@", "limited@");
+    server.sql("DROP TABLE distributed_lock.version");
+    let error = LockManager::connect(&url).await.unwrap_err().to_string();
+    assert!(error.contains("`version`") && error.contains("SCHEMA"), "{error}");
+    server.sql(
+        "SET search_path = distributed_lock; DROP SEQUENCE fence, job_position;
+        DROP TABLE namespace, holder, waiter, horizon, expiring_value, job CASCADE",
+    );
+    server.sql(SCHEMA);
+    assert_eq!(pay(&connect(&url).await, 1).await.unwrap(), 1);
 }

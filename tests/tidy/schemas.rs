@@ -28,6 +28,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (32, "a4a6a505e00ec182"),
     (33, "87d10a70a52ed017"),
     (34, "c494c6095c064481"),
+    (35, "ec102842ced05db4"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

@@ -179,9 +179,14 @@ impl Connector {
         if is_absent && was_ready {
             self.warn_of_lost_schema();
         }
-        CURRENT.install(connection).await?;
         // An upgrade always adds some routines, but a missing table means a loss.
         let tables = CURRENT.tables(&missing);
+        if let Err(mut failure) = CURRENT.install(connection).await {
+            if !is_absent && !tables.is_empty() {
+                failure.reason = format!("missing tables: `{}`; {}", tables.join("`, `"), failure.reason);
+            }
+            return Err(failure);
+        }
         if !tables.is_empty() {
             if !is_absent {
                 schema_warnings::recreated(&missing, &tables);

@@ -44,7 +44,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 34,
+    version: 35,
     sql: SCHEMA,
 };
 
@@ -144,13 +144,17 @@ impl Schema<'_> {
 
     pub(super) fn select_missing(&self) -> String {
         let names: Vec<_> = self.objects().map(|(_, name)| name).collect();
+        let names = format!("'{{{}}}'::name[]", names.join(","));
         format!(
-            "SELECT name::text FROM unnest('{{{}}}'::name[]) name GROUP BY name HAVING count(*) >
+            "SELECT name::text FROM unnest({names}) name GROUP BY name HAVING count(*) >
                 (SELECT count(*) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
                     WHERE nspname = 'distributed_lock' AND relname = name)
                 + (SELECT count(*) FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
-                    WHERE nspname = 'distributed_lock' AND proname = name)",
-            names.join(",")
+                    WHERE nspname = 'distributed_lock' AND proname = name)
+            UNION ALL
+            SELECT relname || '_pkey' FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+            WHERE nspname = 'distributed_lock' AND relkind = 'r' AND relname = ANY ({names})
+                AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary)"
         )
     }
 
@@ -176,6 +180,11 @@ impl Schema<'_> {
             // If this fails too, the first error has the better advice.
             drop(connection.client.batch_execute(RESTORE_VERSION).await);
             if self.installed(connection).await? != Installed::Older {
+                let reason = error.as_db_error().map(|refusal| refusal.message());
+                tracing::info!(
+                    reason,
+                    "could not change the schema `distributed_lock`, but its version is usable"
+                );
                 return Ok(());
             }
         }

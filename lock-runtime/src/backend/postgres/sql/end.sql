@@ -1,6 +1,7 @@
 
 -- New objects get the owner and the permissions of the existing ones. A table or a sequence gets
 -- those permissions that all others of its kind have. A routine gets those of one other.
+-- If no other of its kind is left, it gets what locks need, for the roles that could take them.
 SELECT proowner AS owner, coalesce(proacl, acldefault('f', proowner)) AS routine_acl INTO model
 FROM pg_proc WHERE oid = ANY (known_routines) ORDER BY proname <> 'apply', proname LIMIT 1;
 model.owner := coalesce(
@@ -21,10 +22,20 @@ END LOOP;
 FOR command IN
   WITH known AS (SELECT oid, relkind, relacl FROM pg_class WHERE oid = ANY (known_relations)),
   common AS (SELECT relkind, grantee, privilege_type FROM known, aclexplode(relacl) GROUP BY 1, 2, 3
-    HAVING count(DISTINCT oid) = (SELECT count(*) FROM known other WHERE other.relkind = known.relkind))
+    HAVING count(DISTINCT oid) = (SELECT count(*) FROM known other WHERE other.relkind = known.relkind)),
+  clients AS (
+    SELECT grantee FROM common WHERE privilege_type = 'UPDATE'
+    UNION
+    SELECT grantee FROM aclexplode(model.routine_acl) WHERE grantee <> 0 AND NOT EXISTS (TABLE known)),
+  wanted AS (
+    TABLE common
+    UNION ALL
+    SELECT relkind::"char", grantee, privileges
+    FROM clients, (VALUES ('r', 'SELECT, INSERT, UPDATE, DELETE'), ('S', 'USAGE, UPDATE')) needed (relkind, privileges)
+    WHERE grantee <> model.owner AND relkind NOT IN (SELECT relkind::text FROM known))
   SELECT format('GRANT %s ON %s TO %s', privilege_type, oid::regclass,
     CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
-  FROM pg_class JOIN common USING (relkind)
+  FROM pg_class JOIN wanted USING (relkind)
   WHERE relnamespace = 'distributed_lock'::regnamespace AND oid <> ALL (known_relations)
   UNION ALL
   SELECT format(CASE WHEN is_surplus THEN 'REVOKE ALL ON ROUTINE %s FROM %s'

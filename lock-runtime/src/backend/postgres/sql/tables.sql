@@ -12,15 +12,18 @@ BEGIN
   IF NOT EXISTS (SELECT FROM pg_constraint
     WHERE conrelid = 'distributed_lock.version'::regclass AND conname = 'is_upgradable')
   THEN
-    RAISE 'the schema `distributed_lock` is from a development version of lock-runtime, and cannot be upgraded; '
-      'drain the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached '
-      'results and the last runs of schedules';
+    IF NOT EXISTS (SELECT FROM distributed_lock.version WHERE version > 15) THEN
+      RAISE 'the schema `distributed_lock` is from a development version of lock-runtime, and cannot be upgraded; '
+        'drain the jobs, stop all clients, and run `DROP SCHEMA distributed_lock CASCADE`, which loses the cached '
+        'results and the last runs of schedules';
+    END IF;
+    ALTER TABLE distributed_lock.version ADD CONSTRAINT is_upgradable CHECK (version > 10);
   END IF;
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 34) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE oldest_client > 35) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
   -- After the rollback of a deploy, the schema stays as it is.
-  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 34);
+  EXIT attempts WHEN EXISTS (SELECT FROM distributed_lock.version WHERE version > 35);
 
   must_recount := to_regclass('distributed_lock.namespace') IS NULL
     OR to_regclass('distributed_lock.job') IS NULL;
@@ -174,6 +177,17 @@ BEGIN
     CREATE INDEX job_token_idx ON distributed_lock.job (token) WHERE token IS NOT NULL;
   END IF;
 
+  FOR command IN
+    SELECT format('ALTER TABLE distributed_lock.%I ADD PRIMARY KEY (%s)', name, key)
+    FROM (VALUES ('version', 'version'), ('namespace', 'name'), ('holder', 'name, token'),
+      ('waiter', 'name, token'), ('horizon', 'name, number'), ('expiring_value', 'kind, key'),
+      ('job', 'id')) tables (name, key)
+    WHERE NOT EXISTS (SELECT FROM pg_index
+      WHERE indrelid = ('distributed_lock.' || name)::regclass AND indisprimary)
+  LOOP
+    EXECUTE command;
+  END LOOP;
+
   -- Both sequences follow the clock, but that may be behind the rows that exist.
   IF to_regclass('distributed_lock.fence') IS NULL THEN
     CREATE SEQUENCE distributed_lock.fence;
@@ -199,7 +213,7 @@ BEGIN
 
   -- A copy without data keeps this procedure, and a role that cannot run this script can call it.
   CREATE OR REPLACE PROCEDURE distributed_lock.record_version() LANGUAGE sql
-  AS $$ INSERT INTO distributed_lock.version VALUES (34, 11) ON CONFLICT DO NOTHING $$;
+  AS $$ INSERT INTO distributed_lock.version VALUES (35, 11) ON CONFLICT DO NOTHING $$;
   DELETE FROM distributed_lock.version;
   CALL distributed_lock.record_version();
 END;
