@@ -194,3 +194,29 @@ async fn key_in_place_of_its_path_is_not_quoted() {
     let error = builder.connect().await.unwrap_err().to_string();
     assert!(error.contains("`Tls::client`") && !error.contains("BEGIN"), "{error}");
 }
+
+/// A named pipe stands for a file on a mount that has stalled.
+#[tokio::test]
+async fn file_that_cannot_be_read_in_time_stops_no_reconnect() {
+    let authority = Authority::new();
+    let server = authority.server_for_known_clients();
+    let folder = tempfile::tempdir().unwrap();
+    let ca = folder.path().join("ca.crt");
+    std::fs::write(&ca, authority.pem()).unwrap();
+    let identity = authority.identity(&["client"]);
+    let tls = Tls::new().ca_file(&ca).client(identity.certificate, identity.key);
+    let builder = LockManager::builder().url(format!("rediss://127.0.0.1:{}", server.port()));
+    let locks = builder.tls(tls).connect().await.unwrap();
+    std::fs::remove_file(&ca).unwrap();
+    assert!(
+        std::process::Command::new("mkfifo")
+            .arg(&ca)
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert!(server.cut_sessions() > 0);
+    locks.lock("a").wait(TIMEOUT).run(async {}).await.unwrap();
+    // Ends the read.
+    drop(std::fs::File::options().read(true).write(true).open(&ca).unwrap());
+}

@@ -1,8 +1,10 @@
 //! [`Reloading`]: a TLS configuration that follows the files it is made from.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use super::{Pem, Tls};
 use crate::background::clock::Clock;
@@ -13,6 +15,9 @@ use crate::sync::Mutex;
 /// The variables with which rustls-native-certs replaces the authorities of the system.
 const ROOT_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
 
+/// A read can hang, as on a network mount. That must not pass for the server's silence.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+
 type Build<T> = dyn Fn(&Tls) -> Result<T, LockError> + Send + Sync;
 
 /// Builds a configuration anew for each connection, if any of its certificates or keys is a file.
@@ -20,6 +25,8 @@ pub(crate) struct Reloading<T> {
     tls: Tls,
     build: Box<Build<T>>,
     last_good: Mutex<Arc<T>>,
+    /// Held during a read, so that one that hangs blocks only one thread.
+    reading: Arc<tokio::sync::Mutex<()>>,
     warnings: Mutex<LogThrottle>,
 }
 
@@ -40,17 +47,15 @@ impl<T: Send + Sync + 'static> Reloading<T> {
             tls,
             build: Box::new(build),
             last_good: Mutex::new(Arc::new(first)),
+            reading: Arc::default(),
             warnings: Mutex::default(),
         }))
     }
 
     /// Returns the configuration for a new connection.
     pub(crate) async fn current(self: &Arc<Self>) -> Arc<T> {
-        if self.has_files() {
-            // On another thread, because this one renews leases.
-            let shared = Arc::clone(self);
-            // This fails only if the runtime is shutting down.
-            drop(spawn_blocking(move || shared.reload()).await);
+        if self.has_files() && timeout(READ_TIMEOUT, self.reload()).await.is_err() {
+            self.warn("reading them takes too long");
         }
         Arc::clone(&self.last_good.lock())
     }
@@ -65,18 +70,28 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         has_root_file || client.is_some_and(|(certificate, key)| is_file(certificate) || is_file(key))
     }
 
-    fn reload(&self) {
-        match (self.build)(&self.tls) {
-            Ok(config) => *self.last_good.lock() = Arc::new(config),
-            Err(error) => {
-                if self.warnings.lock().is_due(Clock::Real.now()) {
-                    tracing::warn!(
-                        %error,
-                        "the TLS files cannot be used, so this connection uses the last ones that were good; unless \
-                         they are being renewed just now, correct them before those expire"
-                    );
-                }
+    async fn reload(self: &Arc<Self>) {
+        let reading = Arc::clone(&self.reading).lock_owned().await;
+        let shared = Arc::clone(self);
+        // On another thread, because this one renews leases.
+        let read = spawn_blocking(move || {
+            match (shared.build)(&shared.tls) {
+                Ok(config) => *shared.last_good.lock() = Arc::new(config),
+                Err(error) => shared.warn(&error.to_string()),
             }
+            drop(reading);
+        });
+        // This fails only if the runtime is shutting down.
+        drop(read.await);
+    }
+
+    fn warn(&self, error: &str) {
+        if self.warnings.lock().is_due(Clock::Real.now()) {
+            tracing::warn!(
+                error,
+                "the TLS files cannot be used, so this connection uses the last ones that were good; unless they are \
+                 being renewed just now, correct them before those expire"
+            );
         }
     }
 }
