@@ -29,17 +29,29 @@ pub(crate) enum BackendAddress {
 }
 
 impl BackendAddress {
-    /// Returns a number that managers with the same address share, and that reveals no password.
+    /// Returns a number that managers of one server share, and that reveals no password.
     pub(crate) fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         match self {
-            Self::Url(url) => url.hash(&mut hasher),
+            Self::Url(url) => server_of(url).hash(&mut hasher),
             Self::Redlock(urls) => urls.hash(&mut hasher),
             Self::Store(address) => Arc::as_ptr(&address.store).cast::<()>().hash(&mut hasher),
             #[cfg(feature = "__sqlx")]
-            Self::SqlxPool(PoolAddress(url, _)) => url.hash(&mut hasher),
+            Self::SqlxPool(PoolAddress(url, _)) => server_of(url).hash(&mut hasher),
         }
         hasher.finish()
+    }
+}
+
+/// Returns the hosts and ports of `url`, or all of it if they alone do not name the server.
+fn server_of(url: &str) -> &str {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let authority = rest.split(['/', '?']).next().unwrap_or_default();
+    let hosts = authority.rsplit('@').next().unwrap_or_default();
+    if hosts.is_empty() || scheme.contains("sentinel") {
+        url
+    } else {
+        hosts
     }
 }
 
@@ -311,5 +323,17 @@ mod tests {
                 .expect("the URL is wrong");
             assert!(!format!("{error} {error:?}").contains("s3cret"), "{error}");
         }
+    }
+
+    #[test]
+    fn fingerprint_tells_servers_apart_but_not_users_or_databases() {
+        let of = |url: &str| BackendAddress::Url(url.to_owned()).fingerprint();
+        assert_eq!(
+            of("redis://one:6379/0"),
+            of("redis://user:secret@one:6379/1?protocol=3")
+        );
+        assert_ne!(of("redis://one:6379"), of("redis://one:6380"));
+        assert_ne!(of("redis+unix:///a.sock"), of("redis+unix:///b.sock"));
+        assert_ne!(of("redis+sentinel://one/a"), of("redis+sentinel://one/b"));
     }
 }
