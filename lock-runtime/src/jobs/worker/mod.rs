@@ -397,6 +397,8 @@ impl Worker {
 /// Reports the queue metrics while the worker runs. Never returns.
 #[cfg(feature = "__metrics")]
 async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>, client: &JobClient) {
+    use crate::backend::jobs::JobState;
+
     struct Counted;
     impl Drop for Counted {
         fn drop(&mut self) {
@@ -414,7 +416,9 @@ async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>,
         // Ignore errors: the worker's poll loop logs outages.
         let queue = context.manager.queue();
         if let Ok(crate::backend::jobs::JobCounts { counts, now }) = queue.timed_counts().await {
-            let oldest_due = counts.oldest_due.max(time_ahead(&queue, counts.retrying, now).await);
+            let retrying = time_ahead(&queue, JobState::Retrying, counts.retrying, now).await;
+            let scheduled = time_ahead(&queue, JobState::Scheduled, counts.scheduled, now).await;
+            let oldest_due = counts.oldest_due.max(retrying).max(scheduled);
             // These counts must be in the order of `metrics::QUEUE_STATES`.
             let jobs = [
                 counts.due,
@@ -433,11 +437,16 @@ async fn report_counts(context: &WorkerContext, poll_interval: Option<Duration>,
     }
 }
 
-/// Returns how long a wrong clock holds up the last of the `retrying` jobs. That job would be due
-/// otherwise, and nothing else would show it.
+/// Returns how long a wrong clock holds up the last of the `count` jobs in `state`. That job
+/// would be due otherwise, and nothing else would show it.
 #[cfg(feature = "__metrics")]
-async fn time_ahead(queue: &crate::jobs::inspect::queue::Queue, retrying: u64, now: u64) -> Option<Duration> {
-    let last = queue.list(crate::backend::jobs::JobState::Retrying, retrying.checked_sub(1)?, 1);
+async fn time_ahead(
+    queue: &crate::jobs::inspect::queue::Queue,
+    state: crate::backend::jobs::JobState,
+    count: u64,
+    now: u64,
+) -> Option<Duration> {
+    let last = queue.list(state, count.checked_sub(1)?, 1);
     last.await.ok()?.first()?.record.time_ahead(now)
 }
 
