@@ -9,11 +9,10 @@ use uuid::{Builder, Uuid};
 ///
 /// # Panics
 ///
-/// As `Uuid::new_v4`, if the operating system has no generator.
+/// If the operating system has no generator. Any other could repeat an owner token.
+#[expect(clippy::expect_used, reason = "no lock is safe without it")]
 pub(crate) fn random_id() -> Uuid {
     let mut bytes = [0; 16];
-    match getrandom::fill(&mut bytes) {
-        Ok(()) => Builder::from_random_bytes(bytes).into_uuid(),
-        Err(_) => Uuid::new_v4(),
-    }
+    getrandom::fill(&mut bytes).expect("the operating system provides random numbers");
+    Builder::from_random_bytes(bytes).into_uuid()
 }
