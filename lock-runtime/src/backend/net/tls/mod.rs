@@ -72,7 +72,8 @@ impl Tls {
     }
 
     /// Trusts only servers whose certificate was signed by one of these certificate authorities.
-    /// For a self-signed server certificate, pass that certificate.
+    /// For a self-signed server certificate, pass that certificate. For a file that is renewed, use
+    /// [`ca_file`](Self::ca_file).
     ///
     /// ```
     /// use lock_runtime::Tls;
@@ -98,7 +99,8 @@ impl Tls {
     }
 
     /// Sets the certificate and private key that the client presents when the server requests a
-    /// client certificate (mutual TLS).
+    /// client certificate (mutual TLS). For files that are renewed, use
+    /// [`client_files`](Self::client_files).
     ///
     /// ```
     /// use lock_runtime::Tls;
