@@ -5,7 +5,7 @@
 //!
 //! A free exclusive lock is acquired with a SET, and deleted by a script call that concurrent
 //! releases share. While nobody waits, `lua/shortcuts/` answers readers, permits and calls with
-//! `once`. `lua/acquire.lua` and `lua/lib/release.lua` handle everything else. A waiter appends a
+//! `once`. `lua/acquire.lua` and `lua/release.lua` handle everything else. A waiter appends a
 //! flag to the lock's value, so that the release passes the lock on instead.
 //!
 //! **Waiters** from all processes form a wait queue on the server, in arrival order. A release

@@ -11,7 +11,7 @@ use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
 /// The suffix that a waiter appends to a lock's value, so that the release notices the waiter
-/// (`lua/lib/waiters_flag.lua`).
+/// (`lua/lib/values.lua`).
 const WAITERS_FLAG: &[u8] = b"\t-waited";
 
 pub(super) fn without_waiters_flag(value: &[u8]) -> &[u8] {

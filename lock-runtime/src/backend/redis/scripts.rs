@@ -17,27 +17,27 @@ macro_rules! script {
 pub(super) static ACQUIRE: LuaScript = script!(
     "lib/fences.lua",
     "shortcuts/acquire_once.lua",
+    "lib/values.lua",
     "lib/holders.lua",
     "shortcuts/acquire_holder.lua",
-    "lib/waiters_flag.lua",
     "lib/wait_queues.lua",
     "acquire.lua"
 );
 // No shortcuts: they would write before `when_full.lua`, and fail on a server without free memory.
 pub(super) static ACQUIRE_FOR_JOB: LuaScript = script!(
     "lib/fences.lua",
+    "lib/values.lua",
     "lib/holders.lua",
-    "lib/waiters_flag.lua",
     "lib/wait_queues.lua",
     "lib/when_full.lua",
     "acquire.lua"
 );
 pub(super) static RELEASE: LuaScript = script!(
     "shortcuts/release_once.lua",
+    "lib/values.lua",
     "lib/holders.lua",
     "shortcuts/release_holder.lua",
     "lib/fences.lua",
-    "lib/waiters_flag.lua",
     "lib/wait_queues.lua",
     "lib/release.lua",
     "release.lua"
@@ -45,29 +45,29 @@ pub(super) static RELEASE: LuaScript = script!(
 pub(super) static RELEASE_BATCH: LuaScript = script!(
     "shortcuts/release_batch.lua",
     "lib/fences.lua",
+    "lib/values.lua",
     "lib/holders.lua",
-    "lib/waiters_flag.lua",
     "lib/wait_queues.lua",
     "lib/release.lua",
     "release_batch.lua"
 );
 // For users without permission for the wait queue, and for use during slot migration.
 pub(super) static ACQUIRE_WITHOUT_QUEUE: LuaScript =
-    script!("lib/fences.lua", "lib/waiters_flag.lua", "acquire_without_queue.lua");
-pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/waiters_flag.lua", "release_without_queue.lua");
+    script!("lib/fences.lua", "lib/values.lua", "acquire_without_queue.lua");
+pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/values.lua", "release_without_queue.lua");
 pub(super) static NEXT_FENCE: LuaScript = script!("lib/fences.lua", "next_fence.lua");
-pub(super) static RENEW: LuaScript = script!("lib/waiters_flag.lua", "renew.lua");
-pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
+pub(super) static RENEW: LuaScript = script!("lib/values.lua", "renew.lua");
+pub(super) static INSPECT: LuaScript = script!("lib/values.lua", "lib/holders.lua", "inspect.lua");
 // For multi-key claims, locks with several holders, and the server check.
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_fence_stream.lua");
-pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
+pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/values.lua", "lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_PROBES: LuaScript = script!("delete_probes.lua");
 // For periodic jobs.
 pub(super) static READ_RECORD: LuaScript = script!("read_record.lua");
 pub(super) static WRITE_RECORD: LuaScript = script!("write_record.lua");
 // For use during slot migration.
-pub(super) static SET_HOLDER_EXPIRY: LuaScript = script!("set_holder_expiry.lua");
-pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_shared.lua");
+pub(super) static SET_HOLDER_EXPIRY: LuaScript = script!("lib/values.lua", "lib/holders.lua", "set_holder_expiry.lua");
+pub(super) static EXTEND_SHARED: LuaScript = script!("lib/values.lua", "lib/holders.lua", "extend_shared.lua");
 // For Redlock.
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
 pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence_counter.lua");

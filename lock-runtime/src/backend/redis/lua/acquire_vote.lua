@@ -11,54 +11,63 @@
 -- can restart the counter at time + 10 ms.
 --
 -- On an error, the script deletes the lock if it has just set it.
-local set = redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
+local lock = KEYS[1]
+local counter_key = KEYS[2]
+local longest_key = KEYS[3]
+local value = ARGV[1]
+local ttl_ms = ARGV[2]
+local proposed = ARGV[3]
+
+local function is_error(reply)
+  return type(reply) == 'table' and reply.err ~= nil
+end
+
+-- Updates the counter and the longest ttl. Returns the script's reply, which may be an error.
+local function vote()
+  local time = redis.pcall('TIME')
+  local last = redis.pcall('GET', counter_key)
+  local longest = redis.pcall('GET', longest_key)
+  for _, read in ipairs({time, last, longest}) do
+    if is_error(read) then
+      return read
+    end
+  end
+  local now = time[1] * 1000000 + time[2]
+  local proposal = tonumber(proposed)
+  local counter = tonumber(last) or now + 10000
+  local reply = {counter, now}
+  local written
+  if proposal > counter and (proposal <= now + 10000 or proposal <= counter + 1000) then
+    reply = now
+    written = redis.pcall('SET', counter_key, proposed)
+  elseif not tonumber(last) then
+    written = redis.pcall('SET', counter_key, string.format('%.0f', counter))
+  end
+  if not is_error(written) and (tonumber(longest) or 0) < tonumber(ttl_ms) then
+    written = redis.pcall('SET', longest_key, ttl_ms)
+  end
+  return is_error(written) and written or reply
+end
+
+local set = redis.pcall('SET', lock, value, 'NX', 'PX', ttl_ms)
 if not set or set.err then
-  local held = redis.pcall('GET', KEYS[1])
-  if type(held) == 'table' then
+  local held = redis.pcall('GET', lock)
+  if is_error(held) then
     return held
   end
-  if held and held ~= ARGV[1] then
-    return {0, redis.call('PTTL', KEYS[1]), held}
+  if held and held ~= value then
+    return {0, redis.call('PTTL', lock), held}
   end
   if set then
     return set
   end
 end
-local refused, reply = nil, nil
-local call = redis.pcall
-local time, last, longest = call('TIME'), call('GET', KEYS[2]), call('GET', KEYS[3])
-if time.err then
-  refused = time
-elseif type(last) == 'table' then
-  refused = last
-elseif type(longest) == 'table' then
-  refused = longest
-else
-  local now = time[1] * 1000000 + time[2]
-  local proposal = tonumber(ARGV[3])
-  last = tonumber(last)
-  local counter, count = last or now + 10000, nil
-  if proposal > counter and (proposal <= now + 10000 or proposal <= counter + 1000) then
-    reply, count = now, ARGV[3]
-  else
-    reply, count = {counter, now}, not last and string.format('%.0f', counter)
-  end
-  if count then
-    local counted = call('SET', KEYS[2], count)
-    refused = counted.err and counted
-  end
-  if not refused and (tonumber(longest) or 0) < tonumber(ARGV[2]) then
-    local noted = call('SET', KEYS[3], ARGV[2])
-    refused = noted.err and noted
-  end
-end
-if refused then
+local reply = vote()
+if is_error(reply) then
   if set then
-    redis.call('DEL', KEYS[1])
+    redis.call('DEL', lock)
   end
-  return refused
-end
-if not set then
-  redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+elseif not set then
+  redis.call('SET', lock, value, 'PX', ttl_ms)
 end
 return reply

@@ -4,17 +4,25 @@
 --
 -- On an error, all writes are undone. Errors are returned instead of raised, because Redis before
 -- 7.0 drops the error code of a raised error.
-local lock, stream = KEYS[1], KEYS[2]
-local value, ttl_ms, fences = ARGV[1], ARGV[2], ARGV[3]
+local lock = KEYS[1]
+local stream = KEYS[2]
+local value = ARGV[1]
+local ttl_ms = ARGV[2]
+local fences = ARGV[3]
 
-local set, held = redis.pcall('SET', lock, value, 'NX', 'PX', ttl_ms), nil
+local set = redis.pcall('SET', lock, value, 'NX', 'PX', ttl_ms)
+local held
 if not set or set.err then
   held = redis.pcall('GET', lock)
   if type(held) == 'table' then
     return held
   end
   if held and token_of(held) ~= token_of(value) then
-    return {'refused', 0, 0, 0, 0, redis.call('PTTL', lock), held}
+    local arrival = 0
+    local turns = 0
+    local positions = 0
+    local index = 0
+    return {'refused', arrival, turns, positions, index, redis.call('PTTL', lock), held}
   end
   if set then
     return set
@@ -35,4 +43,7 @@ if not set then
   -- only this connection's writes. Keep the waiters flag if the value is unchanged.
   redis.call('SET', lock, is_held_by(held, value) and held or value, 'PX', ttl_ms)
 end
-return {'granted', fence, fence and 0}
+if not fence then
+  return {'granted'}
+end
+return {'granted', fence, 0}

@@ -4,7 +4,9 @@
 -- Returns nil if the lock is free. Otherwise returns {oldest holder's value, pttl, number of
 -- holders}, followed by two elements per waiting process: its number of waiting calls, and its
 -- claim's value.
-local lock, queue, holders = KEYS[1], KEYS[2], KEYS[3]
+local lock = KEYS[1]
+local queue = KEYS[2]
+local holders = KEYS[3]
 local max_bytes = ARGV[1]
 
 local held
@@ -16,16 +18,18 @@ end
 if type(held) == 'table' then
   return held
 end
--- A lock that is reserved for a waiter has no holder (see lib/wait_queues.lua).
-if not held or held == '' or string.sub(held, -6) == '\t-next' then
+if not held or held == '' or has_flag(held, RESERVED_FLAG) then
   return false
 end
 local positions = queue and redis.pcall('ZRANGE', queue, 0, 999) or {}
-local now, count = 0, 1
+local now = 0
+local count = 1
 if #positions > 0 or mode_of(held) then
   -- Without permission for TIME, all wait queue entries and holders count as valid.
   local time = redis.pcall('TIME')
-  now = time.err and 0 or time[1] * 1000 + time[2] / 1000
+  if not time.err then
+    now = time[1] * 1000 + time[2] / 1000
+  end
 end
 if holders and mode_of(held) then
   local all = tonumber(redis.pcall('ZCARD', holders)) or 0

@@ -1,13 +1,21 @@
 -- Continues `shortcuts/release_batch.lua`, with its locals, and releases the locks that it has not
--- deleted. Returns the reply of `release` for each lock, or -1 if that has failed. The client then
--- repeats it alone, and gets the error.
+-- deleted. Returns the reply of `release` for each lock, or FAILED if that has failed. The client
+-- then repeats it alone, and gets the error.
+local FAILED = -1
+
+local function release_at(index)
+  local name, queue, holders, next_gap = unpack(KEYS, keys_per_lock * (index - 1) + 1, keys_per_lock * index)
+  local stream = KEYS[#KEYS]
+  return release(read_lock(name, queue, holders, stream), claim_of(ARGV[index]), 0, next_gap)
+end
+
 local replies = {}
-for i, value in ipairs(ARGV) do
-  local reply = 1
-  if kept[i] then
-    local lock, queue, holders, next_gap = unpack(KEYS, keys_per_lock * (i - 1) + 1, keys_per_lock * i)
-    reply = select(2, pcall(release, {lock, queue, holders, KEYS[#KEYS], next_gap}, {value, '0'}))
+for index = 1, #ARGV do
+  if remaining[index] then
+    local _, reply = pcall(release_at, index)
+    replies[index] = type(reply) == 'number' and reply or FAILED
+  else
+    replies[index] = RELEASED
   end
-  replies[i] = type(reply) == 'number' and reply or -1
 end
 return replies

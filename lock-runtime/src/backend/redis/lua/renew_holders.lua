@@ -1,10 +1,17 @@
 -- Renews locks that have several holders. KEYS, per claim: lock, holder set. ARGV: the claims'
--- values, then their ttls in ms. Returns one digit per claim: 1 (extended), 0 (missing) or 2 (held
--- by another claim).
+-- values, then their ttls in ms. Returns one digit per claim, as renew.lua does.
+local MISSING = 0
+local EXTENDED = 1
+local TAKEN = 2
+
+local count = #ARGV / 2
 local now = server_ms()
 local replies = {}
-for i = 1, #ARGV / 2 do
-  local lock, holders, value, ttl = KEYS[2 * i - 1], KEYS[2 * i], ARGV[i], ARGV[#ARGV / 2 + i]
+for i = 1, count do
+  local lock = KEYS[2 * i - 1]
+  local holders = KEYS[2 * i]
+  local value = ARGV[i]
+  local ttl = ARGV[count + i]
   local held = redis.pcall('GET', lock)
   local is_together = type(held) == 'string' and mode_of(held)
   local valid_until = is_together and redis.pcall('ZSCORE', holders, value)
@@ -16,11 +23,11 @@ for i = 1, #ARGV / 2 do
     -- As in renew.lua, never shorten a hold.
     redis.call('ZADD', holders, math.max(now + ttl, tonumber(valid_until)), value)
     end_with_last(lock, holders, now)
-    replies[i] = 1
+    replies[i] = EXTENDED
   elseif held == false or is_together then
-    replies[i] = 0
+    replies[i] = MISSING
   else
-    replies[i] = 2
+    replies[i] = TAKEN
   end
 end
 return table.concat(replies)

@@ -4,15 +4,19 @@
 -- KEYS: holder set (see lib/holders.lua). ARGV: value, ttl in ms (0 removes the holder). Returns
 -- {found, left}. `found` is 1 if the claim was a holder, else 0. `left` is the ms until the last
 -- holder expires, or 0 if none remains.
-local holders, value, ms = KEYS[1], ARGV[1], tonumber(ARGV[2])
-local time = redis.call('TIME')
-local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local holders = KEYS[1]
+local value = ARGV[1]
+local ms = tonumber(ARGV[2])
+
+local now = server_ms()
 -- Compare only the owner token, the value's first word. The rest of the value changes per request,
 -- so the set may have an older value of this claim.
-local token, own, last = string.match(value, '^%S*'), {}, now
+local token = token_of(value)
+local own = {}
+local last = now
 local live = redis.call('ZRANGEBYSCORE', holders, now + 1, '+inf', 'WITHSCORES')
 for i = 1, #live, 2 do
-  if string.match(live[i], '^%S*') == token then
+  if token_of(live[i]) == token then
     own[#own + 1] = live[i]
     last = math.max(last, now + ms)
   else

@@ -1,7 +1,10 @@
 -- Replaces a periodic job's record, unless the stored record has a larger number. If there is a
 -- `channel`, announces the write there.
 local record = KEYS[1]
-local number, text, retention_ms, channel = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local number = ARGV[1]
+local text = ARGV[2]
+local retention_ms = ARGV[3]
+local channel = ARGV[4]
 
 local last = string.match(redis.call('GET', record) or '', '^%d+')
 if last and tonumber(last) > tonumber(number) then

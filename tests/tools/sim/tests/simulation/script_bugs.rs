@@ -101,7 +101,7 @@ fn simulation_catches_shared_release_without_token_check() {
 
 #[test]
 fn simulation_catches_renewal_without_token_check() {
-    assert_found(redlock, "if is_held_by(held, ARGV[i]) then", "if held then", CHANGED);
+    assert_found(redlock, "if is_held_by(held, value) then", "if held then", CHANGED);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn simulation_catches_shared_renewal_without_token_check() {
 
 #[test]
 fn simulation_catches_acquire_that_ignores_holder() {
-    assert_found(redlock, "ARGV[1], 'NX', 'PX'", "ARGV[1], 'PX'", ENDED);
+    assert_found(redlock, "value, 'NX', 'PX'", "value, 'PX'", ENDED);
     assert_found(
         one_server,
         "if lock.value and not is_compatible(claim.mode, lock.mode) then",

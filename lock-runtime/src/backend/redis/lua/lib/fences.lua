@@ -12,19 +12,19 @@ local function draw_fences(stream, count)
   -- - 1 for the single stream of any other server. XADD then trims less often, which is faster.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
-  local ms, number, is_new
+  local ms, number
   -- XADD returns no id if the stream does not exist, if the server is older than 6.2 (no
   -- NOMKSTREAM), or if it rejected the command.
   if type(id) ~= 'string' then
     -- Derive the first id of a new stream from TIME. If the stream exists or TIME is not permitted,
     -- let XADD generate the id.
     local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
-    is_new = time and not time.err
-    if is_new then
+    if time and not time.err then
+      ms = time[1] * 1000 + math.floor(time[2] / 1000)
       -- Use the microseconds within the current millisecond as the id's sequence number. An earlier
       -- stream may have been deleted in this same millisecond, and starting at 0 could repeat one
       -- of its ids.
-      ms, number = time[1] * 1000 + math.floor(time[2] / 1000), time[2] % 1000
+      number = time[2] % 1000
     else
       id = redis.pcall('XADD', stream, 'MAXLEN', '0', '*', 'f', '')
       if type(id) == 'table' then
@@ -32,20 +32,21 @@ local function draw_fences(stream, count)
       end
     end
   end
-  if not is_new then
+  if not ms then
     ms, number = string.match(id, '^(%d+)-(%d+)$')
     if count == '1' and #number <= 3 then
       return ms .. string.sub('00' .. number, -3)
     end
   end
-  local last = number + count - 1
-  if last > 999 then
-    ms, number, last = ms + math.floor(number / 1000) + 1, 0, count - 1
+  -- All tokens of a block are in one millisecond.
+  if number + count > 1000 then
+    ms = ms + math.floor(number / 1000) + 1
+    number = 0
   end
   if type(ms) == 'number' then
     ms = string.format('%.0f', ms)
   end
-  id = redis.pcall('XADD', stream, 'MAXLEN', '~', kept, ms .. '-' .. last, 'f', '')
+  id = redis.pcall('XADD', stream, 'MAXLEN', '~', kept, ms .. '-' .. (number + count - 1), 'f', '')
   if type(id) == 'table' then
     return nil, id
   end

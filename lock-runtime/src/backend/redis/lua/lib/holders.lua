@@ -1,18 +1,12 @@
--- Locks with several holders.
+-- Locks with several holders. This file requires `values.lua`.
 --
--- The value of a non-exclusive claim ends with its mode: `shared`, or the number of semaphore
--- permits. The lock key stores the first holder's value. A separate sorted set stores every
--- holder's value, scored by its expiry time (ms since 1970). Ignore the set unless the lock's value
--- has a mode: the set may be left over from a deleted lock.
+-- The lock key stores the first holder's value. A separate sorted set stores every holder's value,
+-- scored by its expiry time (ms since 1970). Ignore the set unless the lock's value has a mode: the
+-- set may be left over from a deleted lock.
 
 local function server_ms()
   local time = redis.call('TIME')
   return time[1] * 1000 + math.floor(time[2] / 1000)
-end
-
--- Returns the lock mode in `value`: 'shared', a semaphore's permit count, or nil for exclusive.
-local function mode_of(value)
-  return string.match(value, '^[^\t]*\t[^\t]*\t%d+\t(%w+)$')
 end
 
 -- Makes the lock expire when its last holder does. Returns the expiry time, or nil without holders.
@@ -38,15 +32,21 @@ local function oldest_holder(held, holders, now, limit)
   then
     return held
   end
-  local values = limit and redis.call('ZRANGE', holders, '0', limit - 1)
-    or redis.pcall('ZRANGEBYSCORE', holders, now, '+inf')
-  local first, first_since = held, math.huge
+  local values
+  if limit then
+    values = redis.call('ZRANGE', holders, '0', limit - 1)
+  else
+    values = redis.pcall('ZRANGEBYSCORE', holders, now, '+inf')
+  end
+  local first = held
+  local first_since = math.huge
   for i = 1, #values do
     -- Read the holder's start time from the end of its value. Matching against the whole value
     -- would take five times as long.
     local since = tonumber(string.match(string.sub(values[i], -32), '\t(%d+)\t%w+$'))
     if since and since < first_since then
-      first, first_since = values[i], since
+      first = values[i]
+      first_since = since
     end
   end
   return first

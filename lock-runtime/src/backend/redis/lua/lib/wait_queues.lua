@@ -1,4 +1,4 @@
--- The server's wait queues. This file requires the other three libraries in this folder.
+-- The server's wait queues. This file requires `fences.lua`, `values.lua` and `holders.lua`.
 --
 -- A wait queue is a sorted set with an entry for each waiting claim. The score is the claim's
 -- arrival time in microseconds. The member is the claim's value, a line break, and these fields:
@@ -14,21 +14,24 @@
 -- A wait queue counts as empty if the Redis user lacks permission for one of its commands, or if
 -- another program stores something else there.
 
--- The suffix of a lock's value while it has waiters and no holder. A plain SET ignores the wait
--- queue, so the key must not be free.
-local RESERVED = '\t-next'
 -- The value of an entry that stands for no waiter. It keeps the lock free for a moment, so that
 -- other lock libraries, which only poll, can get it.
 local GAP = 'gap'
 -- Keep in sync with `POSITION_TTL`.
 local POSITION_MS = 1500
 
+-- TIME is called lazily, because an uncontended exclusive lock does not need it.
 local time
--- Returns the server's time in ms and in microseconds. TIME is called lazily, because an
--- uncontended exclusive lock does not need it.
+
+-- Returns the server's time in ms.
 local function now()
   time = time or redis.call('TIME')
-  return time[1] * 1000 + math.floor(time[2] / 1000), time[1] * 1000000 + time[2]
+  return time[1] * 1000 + math.floor(time[2] / 1000)
+end
+
+local function now_us()
+  time = time or redis.call('TIME')
+  return time[1] * 1000000 + time[2]
 end
 
 local function has_failed(reply)
@@ -39,52 +42,94 @@ local function claim_of(value)
   return {value = value, token = token_of(value), mode = mode_of(value)}
 end
 
--- Reads a lock, and removes its expired holders and entries. The result's `value` is false if the
--- lock has no holder, and `error` is set if it cannot be read. If the token `poller` waits behind
--- an exclusive holder, the other entries cannot matter, and are left out.
-local function read_lock(name, queue, holders, stream, poller)
-  local lock = {name = name, queue = queue, holders = holders, stream = stream, count = 0}
-  local held = redis.pcall('GET', name)
-  lock.error = has_failed(held) and held
-  lock.is_reserved = held and not lock.error and string.sub(held, -#RESERVED) == RESERVED
-  lock.value = not lock.error and not lock.is_reserved and held
-  lock.mode = lock.value and mode_of(held)
-  if lock.mode then
-    -- Write only if necessary: after a script's first write, Redis ignores its memory limit.
-    if has_expired_holder(holders, (now())) then
-      redis.call('ZREMRANGEBYSCORE', holders, '-inf', (now()))
-    end
-    lock.count = redis.call('ZCARD', holders)
+-- Decodes the arguments from `ARGV[first]` on, with which a claim joins a wait queue.
+local function waiter_at(first)
+  return {
+    position_ms = ARGV[first],
+    grant_ms = ARGV[first + 1],
+    fences = ARGV[first + 2],
+    calls = ARGV[first + 3],
+    request_number = ARGV[first + 4],
+    channel = ARGV[first + 5],
+  }
+end
+
+-- Returns the entry that a member of a wait queue stands for, or nil if it is none or has expired.
+local function parse_entry(member, score)
+  local value, valid_until, grant_ms, fences, request_number, channel =
+    string.match(member, '^([^\n]*)\n(%d+) (%d+) (%d+) %d+ (%d+) (.*)$')
+  valid_until = tonumber(valid_until)
+  if not value or valid_until <= now() then
+    return nil
   end
-  if poller and lock.value and not lock.mode and token_of(held) ~= poller then
-    for index, member in ipairs(redis.pcall('ZRANGE', queue, '0', '-1')) do
+  return {
+    value = value,
+    token = token_of(value),
+    mode = mode_of(value),
+    text = member,
+    since = tonumber(score),
+    valid_until = valid_until,
+    grant_ms = grant_ms,
+    fences = fences,
+    request_number = request_number,
+    channel = channel,
+  }
+end
+
+-- Sets `lock.entries`, and removes the expired ones. If the token `poller` waits behind an
+-- exclusive holder, the other entries cannot matter, and are left out. `lock.rank` then counts
+-- those ahead, and `lock.last_end` is when the last one expires.
+local function read_entries(lock, poller)
+  if poller and lock.value and not lock.mode and token_of(lock.value) ~= poller then
+    for index, member in ipairs(redis.pcall('ZRANGE', lock.queue, '0', '-1')) do
       if string.sub(member, 1, #poller) == poller then
-        lock.rank, lock.last_end = index - 1, now() + redis.call('PTTL', queue)
+        lock.rank = index - 1
+        lock.last_end = now() + redis.call('PTTL', lock.queue)
         break
       end
     end
   end
-  local members = redis.pcall('ZRANGE', queue, lock.rank or '0', lock.rank or '-1', 'WITHSCORES')
-  lock.entries, lock.has_queue = {}, not has_failed(members)
+  local members = redis.pcall('ZRANGE', lock.queue, lock.rank or '0', lock.rank or '-1', 'WITHSCORES')
+  lock.has_queue = not has_failed(members)
   for i = 1, #members, 2 do
-    local value, valid_until, grant_ms, fences, request_number, channel =
-      string.match(members[i], '^([^\n]*)\n(%d+) (%d+) (%d+) %d+ (%d+) (.*)$')
-    if value and tonumber(valid_until) > now() then
-      local entry = claim_of(value)
-      entry.text, entry.since, entry.valid_until = members[i], tonumber(members[i + 1]), valid_until + 0
-      entry.grant_ms, entry.fences = grant_ms, fences
-      entry.request_number, entry.channel = request_number, channel
+    local entry = parse_entry(members[i], members[i + 1])
+    if entry then
       table.insert(lock.entries, entry)
     else
-      redis.pcall('ZREM', queue, members[i])
+      redis.pcall('ZREM', lock.queue, members[i])
     end
   end
+end
+
+-- Reads a lock, and removes its expired holders and entries. Besides its keys, the result has:
+-- - `value` and `mode`, if it has a holder, and `count`, the number of holders with a mode
+-- - `is_reserved`, or `error` if it cannot be read
+-- - `entries`, and `has_queue` if the wait queue can be used
+local function read_lock(name, queue, holders, stream, poller)
+  local lock = {name = name, queue = queue, holders = holders, stream = stream, count = 0, entries = {}}
+  local held = redis.pcall('GET', name)
+  if has_failed(held) then
+    lock.error = held
+  elseif held and has_flag(held, RESERVED_FLAG) then
+    lock.is_reserved = true
+  elseif held then
+    lock.value = held
+    lock.mode = mode_of(held)
+  end
+  if lock.mode then
+    -- Write only if necessary: after a script's first write, Redis ignores its memory limit.
+    if has_expired_holder(holders, now()) then
+      redis.call('ZREMRANGEBYSCORE', holders, '-inf', now())
+    end
+    lock.count = redis.call('ZCARD', holders)
+  end
+  read_entries(lock, poller)
   return lock
 end
 
 local function is_holder(lock, claim)
   if claim.mode then
-    return lock.mode and redis.call('ZSCORE', lock.holders, claim.value) and true
+    return lock.mode and redis.call('ZSCORE', lock.holders, claim.value)
   end
   return lock.value and token_of(lock.value) == claim.token
 end
@@ -96,7 +141,10 @@ local function is_compatible(one, other)
 end
 
 local function capacity(mode)
-  return tonumber(mode) or mode and math.huge or 1
+  if not mode then
+    return 1
+  end
+  return tonumber(mode) or math.huge
 end
 
 -- Returns true if the claim may be granted: the claim, the holders and all older waiters could hold
@@ -137,32 +185,50 @@ local function leave(lock, claim)
   return entry ~= nil
 end
 
--- Adds or replaces the claim's entry. `waiter` is {ttl of the entry, ttl of a grant, fencing
--- tokens, calls, request number, channel}. Returns the number of entries ahead, or nil on failure.
+-- Adds or replaces the claim's entry. `waiter` is a result of `waiter_at`. Returns the number of
+-- entries ahead, or nil on failure.
 local function join(lock, claim, waiter)
+  if not lock.has_queue then
+    return nil
+  end
   -- Do not join without permission for ZREM. The entry could never be removed, and would be granted
   -- the lock again and again.
-  if not lock.has_queue or not leave(lock, claim) and has_failed(redis.pcall('ZREM', lock.queue, '')) then
-    return
+  if not leave(lock, claim) and has_failed(redis.pcall('ZREM', lock.queue, '')) then
+    return nil
   end
-  local entry = claim_of(claim.value)
-  entry.since, entry.valid_until = claim.since, now() + waiter[1]
-  entry.grant_ms, entry.fences = waiter[2], waiter[3]
-  entry.request_number, entry.channel = waiter[5], waiter[6]
-  entry.text = claim.value .. '\n' .. string.format('%.0f ', entry.valid_until) .. table.concat(waiter, ' ', 2)
-  local index, last_end = 1, math.max(entry.valid_until, lock.last_end or 0)
+  local valid_until = now() + waiter.position_ms
+  local fields = {
+    string.format('%.0f', valid_until),
+    waiter.grant_ms, waiter.fences, waiter.calls, waiter.request_number, waiter.channel,
+  }
+  local entry = {
+    value = claim.value,
+    token = claim.token,
+    mode = claim.mode,
+    text = claim.value .. '\n' .. table.concat(fields, ' '),
+    since = claim.since,
+    valid_until = valid_until,
+    grant_ms = waiter.grant_ms,
+    fences = waiter.fences,
+    request_number = waiter.request_number,
+    channel = waiter.channel,
+  }
+  local ahead = 0
+  local last_end = math.max(valid_until, lock.last_end or 0)
   for _, other in ipairs(lock.entries) do
-    index = index + (other.since <= entry.since and 1 or 0)
+    if other.since <= entry.since then
+      ahead = ahead + 1
+    end
     last_end = math.max(last_end, other.valid_until)
   end
   if has_failed(redis.pcall('ZADD', lock.queue, entry.since, entry.text))
     or has_failed(redis.pcall('PEXPIRE', lock.queue, last_end - now()))
   then
     redis.pcall('ZREM', lock.queue, entry.text)
-    return
+    return nil
   end
-  table.insert(lock.entries, index, entry)
-  return lock.rank or index - 1
+  table.insert(lock.entries, ahead + 1, entry)
+  return lock.rank or ahead
 end
 
 local function notify(entry, fence)
@@ -210,9 +276,10 @@ local function take(lock, claim, ttl_ms)
   if is_first then
     redis.call('SET', lock.name, claim.value, 'PX', ttl_ms)
   else
-    end_with_last(lock.name, lock.holders, (now()))
+    end_with_last(lock.name, lock.holders, now())
   end
-  lock.value, lock.mode = claim.value, claim.mode
+  lock.value = claim.value
+  lock.mode = claim.mode
 end
 
 -- Finds a grant that the claim has not heard of yet. The holder set has it under the value of an
@@ -228,7 +295,8 @@ local function adopt_grant(lock, claim)
       if string.sub(holders[i], 1, #claim.token) == claim.token then
         redis.call('ZREM', lock.holders, holders[i])
         redis.call('ZADD', lock.holders, holders[i + 1], claim.value)
-        return end_with_last(lock.name, lock.holders, (now()))
+        end_with_last(lock.name, lock.holders, now())
+        return
       end
     end
   end
@@ -238,7 +306,7 @@ end
 local function reserve(lock)
   local first = lock.entries[1]
   if first and first.value ~= GAP then
-    redis.pcall('SET', lock.name, first.value .. RESERVED, 'PX', first.valid_until - now())
+    redis.pcall('SET', lock.name, first.value .. RESERVED_FLAG, 'PX', first.valid_until - now())
   end
 end
 
@@ -256,8 +324,11 @@ local function settle(lock)
       break
     end
     local fence = entry.fences ~= '0' and draw_fences(lock.stream, entry.fences)
-    local is_granted = fence and pcall(take, lock, entry, entry.grant_ms) and leave(lock, entry)
-    notify(entry, is_granted and fence)
+    if fence and pcall(take, lock, entry, entry.grant_ms) and leave(lock, entry) then
+      notify(entry, fence)
+    else
+      notify(entry)
+    end
   end
   if has_room then
     wake_sleepers(lock)

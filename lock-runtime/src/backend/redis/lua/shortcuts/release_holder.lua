@@ -1,5 +1,5 @@
 -- Removes a reader or a semaphore's holder, if the lock has no waiter and no expired holder.
--- `lib/release.lua` describes the keys and arguments.
+-- `release.lua` describes the keys and arguments.
 --
 -- Returns false if it has changed nothing and `release` must decide.
 local function release_holder(lock, queue, holders, value)

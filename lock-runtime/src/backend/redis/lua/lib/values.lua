@@ -1,0 +1,33 @@
+-- A lock's value. Its fields are separated by tabs:
+-- - the owner token, a space, and the owner's label
+-- - the function
+-- - the time of the request (ms since 1970)
+-- - unless the claim is exclusive, its mode: `shared`, or the number of semaphore permits
+-- - at most one of the two flags below
+
+-- A waiter appends this to the value of an exclusive lock. The holder's release then does not just
+-- delete the lock, but passes it on. Keep in sync with `reply.rs`.
+local WAITERS_FLAG = '\t-waited'
+-- The lock has no holder, and is kept for the waiter whose value this is. A plain SET ignores the
+-- wait queue, so the key must not be free.
+local RESERVED_FLAG = '\t-next'
+
+local function has_flag(value, flag)
+  return string.sub(value, -#flag) == flag
+end
+
+-- Returns the owner token. The rest of the value can change between the requests of one claim.
+local function token_of(value)
+  return string.match(value, '^%S*')
+end
+
+-- Returns 'shared', a semaphore's permit count, or nil for an exclusive or reserved lock.
+local function mode_of(value)
+  return string.match(value, '^[^\t]*\t[^\t]*\t%d+\t(%w+)$')
+end
+
+-- Returns true if `held`, the lock's stored value, equals `value` with or without the waiters flag.
+local function is_held_by(held, value)
+  return held == value or held == value .. WAITERS_FLAG
+end
+
