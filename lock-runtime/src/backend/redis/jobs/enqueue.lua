@@ -1,13 +1,23 @@
--- Enqueues a job. ARGV: id, group, payload, retry delay, maximum attempts, queue size limit, the
--- two fields of `DueTime`, digest (optional). Returns {1}, or {2, id} if the call is coalesced with
--- that job, or {0, number of jobs} if the queue is full.
-local id, group, digest = ARGV[1], ARGV[2], ARGV[9]
+-- Enqueues a job. Returns {STORED}, {COALESCED, id of that job} or {FULL, number of jobs}.
+local id = ARGV[1]
+local group = ARGV[2]
+local payload = ARGV[3]
+local delay = tonumber(ARGV[4])
+local attempts = tonumber(ARGV[5])
+local limit = tonumber(ARGV[6])
+local after = tonumber(ARGV[7])
+local at = tonumber(ARGV[8])
+local digest = ARGV[9]
+local FULL = 0
+local STORED = 1
+local COALESCED = 2
+
 if redis.call('HGET', JOBS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
-  return {1}
+  return {STORED}
 end
 local shared = redis.call('HGET', LEASES, id)
 if shared then
-  return {2, string.sub(shared, 2)}
+  return {COALESCED, string.sub(shared, 2)}
 end
 local overdue = first_overdue(group)
 local last = digest and not overdue and redis.call('HGET', GROUPS, group)
@@ -18,13 +28,13 @@ if last and read(last).digest == digest then
     return refusal
   end
   remember('t:' .. id, ENDED_MEMORY)
-  return {2, last}
+  return {COALESCED, last}
 end
 local count =
   redis.call('ZCARD', PENDING) + redis.call('ZCARD', RUNNING) + redis.call('ZCARD', UNSUPPORTED)
   + redis.call('ZCARD', SCHEDULED)
-if count >= tonumber(ARGV[6]) then
-  return {0, count}
+if count >= limit then
+  return {FULL, count}
 end
 -- Only the final HSET changes anything: it stores the payload. The commands before it are no-ops
 -- that fail if the Redis user lacks a permission that the job scripts need. The first ZADD also
@@ -32,24 +42,29 @@ end
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
   or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
   or refused('ZCOUNT', RUNNING, 1, 0)
-  or refused('HSET', PAYLOADS, id, ARGV[3])
+  or refused('HSET', PAYLOADS, id, payload)
 if denied then
   return denied
 end
-local after, at = tonumber(ARGV[7]), tonumber(ARGV[8])
+local due = now
+if after > 0 then
+  due = math.ceil(now_exactly) + after
+end
 local record = {
   group = group,
   stored = now,
   digest = digest,
-  due = math.max(after > 0 and math.ceil(now_exactly) + after or now, at),
-  delay = tonumber(ARGV[4]),
-  attempts = tonumber(ARGV[5]),
+  due = math.max(due, at),
+  delay = delay,
+  attempts = attempts,
   tried = 0,
 }
-local has_due, admitted = false, 0
+local has_due = false
+local admitted = 0
 while overdue and admitted < MAX_ADMITTED do
   has_due = admit(overdue) or has_due
-  overdue, admitted = first_overdue(group), admitted + 1
+  overdue = first_overdue(group)
+  admitted = admitted + 1
 end
 -- If the group has still more overdue jobs, this one joins it after them.
 if record.due > now or overdue then
@@ -67,4 +82,4 @@ end
 if has_due then
   announce_due()
 end
-return {1}
+return {STORED}

@@ -9,8 +9,9 @@ end
 local replies = {}
 for i = 2, #ARGV, 2 do
   local id = ARGV[i]
+  local token = ARGV[i + 1]
   local record = read(id)
-  if is_leased(record, ARGV[i + 1]) then
+  if is_leased(record, token) then
     redis.call('ZADD', record.parked and HEADS or RUNNING, now + lease, id)
     replies[#replies + 1] = 1
   else

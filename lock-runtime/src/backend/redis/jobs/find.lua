@@ -1,8 +1,15 @@
--- Looks up the job with the id ARGV[1]. Returns the result of `describe` if the job is still
--- stored. Otherwise returns 1 (done), 2 (cancelled) or 0 (unknown id).
+-- Looks up a job. Returns the result of `describe` if it is still stored, and otherwise a number.
 local id = ARGV[1]
+local UNKNOWN = 0
+local DONE = 1
+local CANCELLED = 2
+
 local text = redis.call('HGET', JOBS, id)
-if not text then
-  return is_remembered('d:' .. id) and 1 or is_remembered('c:' .. id) and 2 or 0
+if text then
+  return describe(id, text)
+elseif is_remembered('d:' .. id) then
+  return DONE
+elseif is_remembered('c:' .. id) then
+  return CANCELLED
 end
-return describe(id, text)
+return UNKNOWN

@@ -1,2 +1,4 @@
--- Returns nil unless the group ARGV[1] (the jobs that need the same lock) has an unfinished job.
-return redis.pcall('HGET', GROUPS, ARGV[1]) or first_overdue(ARGV[1])
+-- Returns nil unless the group (the jobs that need the same lock) has an unfinished job.
+local group = ARGV[1]
+
+return redis.pcall('HGET', GROUPS, group) or first_overdue(group)

@@ -1,17 +1,4 @@
--- Leases due jobs to a worker. ARGV:
---   1      job lease duration
---   2      maximum retry delay
---   3      owner label
---   4      attempts allowed if a job's worker dies, even if the job's own limit is lower
---   5      worker id
---   6      position of the last unsupported job that the worker has checked
---   7      number of unsupported jobs to return
---   8      how long a job may stay unsupported before it becomes a dead letter
---   9      prefix for the error text of such a dead letter
---   10     how many times a job's lease may expire without using an attempt
---   11     1 if the worker can be woken
---   12     number of jobs that other workers marked unsupported but this worker can run
---   13...  the ids of those jobs, then one lease token for each job that may be leased
+-- Leases due jobs to a worker.
 --
 -- Returns {leased, dead, unsupported, ms until the next job may be ready or -1}. After a
 -- repair (repair.lua), a fifth value counts the lost jobs. The lists contain:
@@ -19,14 +6,30 @@
 --                1 if it has a digest}
 --   dead         {id, group, payload}
 --   unsupported  {id, position, payload}
-local lease, max_delay, worker = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3]
+local lease = tonumber(ARGV[1])
+local max_delay = tonumber(ARGV[2])
+-- The owner label.
+local worker = ARGV[3]
+-- The attempts that a job gets if its worker dies, even if its own limit is lower.
 local min_attempts = tonumber(ARGV[4])
-local worker_id, last_checked, check_limit = ARGV[5], ARGV[6], tonumber(ARGV[7])
-local max_unsupported, error_prefix = tonumber(ARGV[8]), ARGV[9]
-local max_stalls, listens = tonumber(ARGV[10]), ARGV[11] == '1'
+local worker_id = ARGV[5]
+-- The position of the last unsupported job that the worker has checked, and how many to return.
+local last_checked = ARGV[6]
+local check_limit = tonumber(ARGV[7])
+-- How long a job may stay unsupported before it becomes a dead letter, and the start of its error.
+local max_unsupported = tonumber(ARGV[8])
+local error_prefix = ARGV[9]
+-- How many times a job's lease may expire without using an attempt.
+local max_stalls = tonumber(ARGV[10])
+-- True if the worker can be woken.
+local listens = ARGV[11] == '1'
+-- The ids of jobs that other workers have marked as unsupported, but this one can run.
+local supported = {unpack(ARGV, 13, 12 + tonumber(ARGV[12]))}
+-- One for each job that may be leased.
+local tokens = {unpack(ARGV, 13 + #supported)}
+
 local STALLS_OF_SUSPECT = 2
-local SUPPORTED = 13
-local TOKENS = SUPPORTED + tonumber(ARGV[12])
+
 local refusal = begin()
 if refusal then
   return refusal
@@ -85,10 +88,10 @@ end
 -- return the token's job again, unless the value starts with '=', which means that the job lease
 -- has ended.
 local free_tokens = {}
-for i = TOKENS, #ARGV do
-  local id = redis.call('HGET', LEASES, ARGV[i])
+for _, token in ipairs(tokens) do
+  local id = redis.call('HGET', LEASES, token)
   if not id then
-    free_tokens[#free_tokens + 1] = ARGV[i]
+    free_tokens[#free_tokens + 1] = token
   elseif string.sub(id, 1, 1) ~= '=' then
     add_leased(id, read(id))
   end
@@ -101,11 +104,11 @@ local function lease_job(id)
   write(id, record)
   add_leased(id, record)
 end
-for i = SUPPORTED, TOKENS - 1 do
+for _, id in ipairs(supported) do
   if used < #free_tokens and bytes < MAX_REPLY_BYTES
-    and redis.call('ZREM', UNSUPPORTED, ARGV[i]) == 1
+    and redis.call('ZREM', UNSUPPORTED, id) == 1
   then
-    lease_job(ARGV[i])
+    lease_job(id)
   end
 end
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', HEADS, '-inf', now, 'LIMIT', 0,
@@ -130,12 +133,12 @@ if oldest then
   redis.call('ZADD', WORKERS, last_checked, worker_id)
   local over = (now_exactly - max_unsupported) * 1000
   if tonumber(oldest) <= over then
-    local last = redis.call('ZRANGE', WORKERS, 0, 0, 'WITHSCORES')
-    while not is_remembered('w:' .. last[1]) do
-      redis.call('ZREM', WORKERS, last[1])
-      last = redis.call('ZRANGE', WORKERS, 0, 0, 'WITHSCORES')
+    local slowest, checked = unpack(redis.call('ZRANGE', WORKERS, 0, 0, 'WITHSCORES'))
+    while not is_remembered('w:' .. slowest) do
+      redis.call('ZREM', WORKERS, slowest)
+      slowest, checked = unpack(redis.call('ZRANGE', WORKERS, 0, 0, 'WITHSCORES'))
     end
-    over = string.format('%.0f', math.min(over, tonumber(last[2])))
+    over = string.format('%.0f', math.min(over, tonumber(checked)))
     for _, id in ipairs(redis.call('ZRANGEBYSCORE', UNSUPPORTED, '-inf', over, 'LIMIT', 0, 32)) do
       local record = read(id)
       dead_letter(id, record, record.unsupported, error_prefix .. record.error)

@@ -44,9 +44,20 @@
 --
 -- A script applies either all of its writes or none. It reads first, and only its first write can
 -- fail, in which case the script returns that error.
-local JOBS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
-local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
-local UNSUPPORTED, WORKERS, SCHEDULED, IDLE = KEYS[11], KEYS[12], KEYS[13], KEYS[14]
+local JOBS = KEYS[1]
+local PAYLOADS = KEYS[2]
+local GROUPS = KEYS[3]
+local NEXTS = KEYS[4]
+local PENDING = KEYS[5]
+local HEADS = KEYS[6]
+local RUNNING = KEYS[7]
+local LEASES = KEYS[8]
+local DEAD = KEYS[9]
+local ENDED = KEYS[10]
+local UNSUPPORTED = KEYS[11]
+local WORKERS = KEYS[12]
+local SCHEDULED = KEYS[13]
+local IDLE = KEYS[14]
 local CHANNEL = table.remove(ARGV, 1)
 local ENDED_MEMORY = tonumber(table.remove(ARGV, 1))
 -- How long to remember a request's outcome, in ms, so that a retry gets the same reply.
@@ -87,13 +98,16 @@ end
 -- Wakes the worker that has been idle longest and still listens. Returns false if there is none. In
 -- a cluster, PUBLISH counts only this node's subscribers, so more workers may be woken.
 local function wake_worker()
-  for worker in function() return redis.call('ZRANGE', IDLE, 0, 0)[1] end do
+  while true do
+    local worker = redis.call('ZRANGE', IDLE, 0, 0)[1]
+    if not worker then
+      return false
+    end
     redis.call('ZREM', IDLE, worker)
     if (tonumber(redis.pcall('PUBLISH', CHANNEL .. ':' .. worker, '')) or 0) > 0 then
       return true
     end
   end
-  return false
 end
 
 -- Announces a job that is due. Workers that do not sign on as idle hear of it if no other does.
@@ -138,7 +152,8 @@ local function remember(member, span)
   local over = redis.call('ZRANGEBYSCORE', ENDED, '-inf', now, 'LIMIT', 0, 16)
   for _, old in ipairs(over) do
     redis.call('ZREM', ENDED, old)
-    local kind, name = string.sub(old, 1, 2), string.sub(old, 3)
+    local kind = string.sub(old, 1, 2)
+    local name = string.sub(old, 3)
     if kind == 't:' then
       redis.call('HDEL', LEASES, name)
     elseif kind == 'w:' then
@@ -201,13 +216,19 @@ local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
   remember('t:' .. record.token, LEASE_MEMORY)
-  record.token, record.worker, record.lease, record.started = nil, nil, nil, nil
+  record.token = nil
+  record.worker = nil
+  record.lease = nil
+  record.started = nil
 end
 
 -- Turns a waiting job into a running one. `terms` has the token, the worker and the lease.
 local function begin_lease(id, record, terms)
-  record.token, record.worker, record.lease = terms.token, terms.worker, terms.lease
-  record.parked, record.unsupported = nil, nil
+  record.token = terms.token
+  record.worker = terms.worker
+  record.lease = terms.lease
+  record.parked = nil
+  record.unsupported = nil
   redis.call('ZREM', HEADS, id)
   redis.call('ZREM', PENDING, id)
   redis.call('HSET', LEASES, record.token, id)
@@ -227,7 +248,9 @@ end
 
 -- Clears the error of a job that only could not start.
 local function keep_only_error_of_run(record)
-  record.error = (record.tried > 0 or record.stalls) and record.error or nil
+  if record.tried == 0 and not record.stalls then
+    record.error = nil
+  end
 end
 
 -- Removes a job from the sorted sets and its group. Returns true if the group's next job may now be
@@ -252,7 +275,8 @@ local function leave(id, record, how)
     return false
   end
   local next_record = read(after)
-  next_record.previous, next_record.first_due = nil, now
+  next_record.previous = nil
+  next_record.first_due = now
   write(after, next_record)
   -- The job goes behind those of other groups, so that a long group delays none of them.
   redis.call('ZADD', HEADS, now, after)
@@ -280,7 +304,10 @@ end
 -- Moves a job to the dead letters. Returns true if the group's next job may now be leasable.
 local function dead_letter(id, record, cause, error, how)
   local has_due = leave(id, record, how)
-  record.cause, record.error, record.unsupported, record.parked = cause, error, nil, nil
+  record.cause = cause
+  record.error = error
+  record.unsupported = nil
+  record.parked = nil
   add_dead(id, record, now_exactly)
   notify_end(id)
   return has_due
@@ -289,8 +316,12 @@ end
 -- Requeues a dead job at the end of its group. Returns true if it can be leased now.
 local function retry(id, record)
   leave(id, record)
-  record.cause, record.error, record.stalls, record.died = nil, nil, nil, nil
-  record.due, record.tried = now, 0
+  record.cause = nil
+  record.error = nil
+  record.stalls = nil
+  record.died = nil
+  record.due = now
+  record.tried = 0
   return append(id, record)
 end
 

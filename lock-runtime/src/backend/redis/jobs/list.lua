@@ -1,13 +1,19 @@
 -- Lists jobs. ARGV: state, offset, limit. Returns the result of `describe` for each
 -- job. Selects by rank, so a large offset is not slow.
-local state, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local state = ARGV[1]
+local offset = tonumber(ARGV[2])
+local limit = tonumber(ARGV[3])
 local found = {}
 -- Adds those jobs from the rank `first` up to the rank `stop` that belong to the page.
 local function add_range(key, first, stop)
-  local from, to = first + offset, math.min(stop, first + offset + limit - #found) - 1
+  local from = first + offset
+  local to = math.min(stop, first + offset + limit - #found) - 1
   offset = math.max(0, offset - (stop - first))
   -- ZRANGE would treat a negative `to` as counted from the end.
-  for _, member in ipairs(from <= to and redis.call('ZRANGE', key, from, to) or {}) do
+  if from > to then
+    return
+  end
+  for _, member in ipairs(redis.call('ZRANGE', key, from, to)) do
     found[#found + 1] = id_of(member)
   end
 end
@@ -30,11 +36,16 @@ else
   local key = state == 'running' and RUNNING or UNSUPPORTED
   add_range(key, 0, redis.call('ZCARD', key))
 end
-local page, bytes = {}, 0
+local page = {}
+local bytes = 0
 for i = 1, #found do
-  local id = found[state == 'dead' and #found + 1 - i or i]
-  page[i] = describe(id, redis.call('HGET', JOBS, id))
-  bytes = bytes + #page[i][5]
+  local id = found[i]
+  if state == 'dead' then
+    id = found[#found + 1 - i]
+  end
+  local job, payload_bytes = describe(id, redis.call('HGET', JOBS, id))
+  page[i] = job
+  bytes = bytes + payload_bytes
   if bytes >= MAX_REPLY_BYTES then
     break
   end

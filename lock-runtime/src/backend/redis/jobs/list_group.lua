@@ -7,7 +7,10 @@
 --
 -- Once the walk reaches the first job, the script returns {count, jobs}. Each job is the result of
 -- `describe`.
-local group, limit, id, count = ARGV[1], tonumber(ARGV[2]), ARGV[3], tonumber(ARGV[4])
+local group = ARGV[1]
+local limit = tonumber(ARGV[2])
+local id = ARGV[3]
+local count = tonumber(ARGV[4])
 local MAX_WALKED = 2000
 
 local record = read(id)
@@ -15,7 +18,8 @@ local record = read(id)
 -- call, or if the cursor's job was deleted. A `cause` means that the job has died, and so has left
 -- the group.
 if not record or record.cause then
-  id, count = redis.call('HGET', GROUPS, group), 1
+  id = redis.call('HGET', GROUPS, group)
+  count = 1
   if not id then
     return {0, {}}
   end
@@ -26,14 +30,16 @@ while record.previous do
   if count == max_count then
     return {count, id}
   end
-  id, count = record.previous, count + 1
+  id = record.previous
+  count = count + 1
   record = read(id)
 end
-local jobs, bytes = {}, 0
+local jobs = {}
+local bytes = 0
 while id and #jobs < limit and bytes < MAX_REPLY_BYTES do
-  local job = describe(id, redis.call('HGET', JOBS, id))
+  local job, payload_bytes = describe(id, redis.call('HGET', JOBS, id))
   jobs[#jobs + 1] = job
-  bytes = bytes + #job[5]
+  bytes = bytes + payload_bytes
   id = redis.call('HGET', NEXTS, id)
 end
 return {count, jobs}

@@ -9,7 +9,8 @@ local now = math.floor(now_exactly)
 -- Returns 52 bits, which fit in a score. After a collision, a call may needlessly become a job.
 local function group_hash(group)
   local hash = redis.sha1hex(group)
-  local high, low = tonumber(string.sub(hash, 1, 6), 16), tonumber(string.sub(hash, 7, 13), 16)
+  local high = tonumber(string.sub(hash, 1, 6), 16)
+  local low = tonumber(string.sub(hash, 7, 13), 16)
   return string.format('%.0f', high * 2 ^ 28 + low)
 end
 

@@ -1,8 +1,11 @@
 -- Records that a leased job waits for its lock, and extends its job lease. ARGV: id, token,
 -- duration. Returns 1, or 0 if the token no longer holds the job or the job has started.
 local id = ARGV[1]
+local token = ARGV[2]
+local lease = tonumber(ARGV[3])
+
 local record = read(id)
-if not is_leased(record, ARGV[2]) or record.started then
+if not is_leased(record, token) or record.started then
   return 0
 end
 local refusal = begin()
@@ -15,5 +18,5 @@ if not record.parked then
   keep_only_error_of_run(record)
   wait(id, record, false)
 end
-redis.call('ZADD', HEADS, now + tonumber(ARGV[3]), id)
+redis.call('ZADD', HEADS, now + lease, id)
 return 1

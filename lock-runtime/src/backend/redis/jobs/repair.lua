@@ -22,12 +22,16 @@ local function size(command, key)
 end
 
 local function is_damaged()
-  local jobs, payloads, groups, nexts =
-    size('HLEN', JOBS), size('HLEN', PAYLOADS), size('HLEN', GROUPS), size('HLEN', NEXTS)
-  local pending, heads, running =
-    size('ZCARD', PENDING), size('ZCARD', HEADS), size('ZCARD', RUNNING)
-  local unsupported, dead, scheduled =
-    size('ZCARD', UNSUPPORTED), size('ZCARD', DEAD), size('ZCARD', SCHEDULED)
+  local jobs = size('HLEN', JOBS)
+  local payloads = size('HLEN', PAYLOADS)
+  local groups = size('HLEN', GROUPS)
+  local nexts = size('HLEN', NEXTS)
+  local pending = size('ZCARD', PENDING)
+  local heads = size('ZCARD', HEADS)
+  local running = size('ZCARD', RUNNING)
+  local unsupported = size('ZCARD', UNSUPPORTED)
+  local dead = size('ZCARD', DEAD)
+  local scheduled = size('ZCARD', SCHEDULED)
   if not (jobs and payloads and groups and nexts and pending and heads and running and unsupported
     and dead and scheduled)
   then
@@ -96,7 +100,8 @@ local function phases(progress)
     if record.cause then
       local previous = record.previous
       behind = behind or 0
-      record.group, record.previous = group, nil
+      record.group = group
+      record.previous = nil
       add_dead(id, record, progress.began - behind / 1000)
       return previous and {group, previous, behind + 1}
     end
@@ -187,7 +192,8 @@ end
 local function repair_step(progress)
   local all = phases(progress)
   for _ = 1, STEP do
-    local phase, entry = all[progress.phase], table.remove(progress.entries)
+    local phase = all[progress.phase]
+    local entry = table.remove(progress.entries)
     if not phase then
       return true
     elseif entry then
@@ -203,7 +209,8 @@ local function repair_step(progress)
       if phase.then_delete and refused('UNLINK', unpack(phase.then_delete)) then
         redis.call('DEL', unpack(phase.then_delete))
       end
-      progress.phase, progress.cursor = progress.phase + 1, '0'
+      progress.phase = progress.phase + 1
+      progress.cursor = '0'
     end
   end
   return false
@@ -238,7 +245,9 @@ local function repair(client)
   local is_complete = repair_step(progress)
   redis.call('HSET', LEASES, LOST, progress.lost)
   if not is_complete then
-    progress.size, progress.client, progress.at = total_size(), client, now
+    progress.size = total_size()
+    progress.client = client
+    progress.at = now
     redis.call('HSET', LEASES, PROGRESS, cjson.encode(progress))
     return {ok = 'REPAIRING'}
   end

@@ -1,9 +1,11 @@
--- Retries or deletes dead jobs, and returns their number. ARGV:
--- - 1: only jobs that died at or before this time, in whole ms
--- - 2: the maximum number of jobs
--- - 3: 1 to retry the jobs, 0 to delete them
-local until_when = '(' .. string.format('%.0f', tonumber(ARGV[1]) + 1)
-local found = redis.call('ZRANGEBYSCORE', DEAD, '-inf', until_when, 'LIMIT', 0, tonumber(ARGV[2]))
+-- Retries or deletes up to `limit` jobs that died at or before `until_ms`. Returns their number.
+local until_ms = tonumber(ARGV[1])
+local limit = tonumber(ARGV[2])
+local retries = ARGV[3] == '1'
+
+-- The times of death have fractions of a millisecond.
+local before = string.format('(%.0f', until_ms + 1)
+local found = redis.call('ZRANGEBYSCORE', DEAD, '-inf', before, 'LIMIT', 0, limit)
 if #found == 0 then
   return 0
 end
@@ -14,7 +16,7 @@ end
 local leasable = 0
 for _, id in ipairs(found) do
   local record = read(id)
-  if ARGV[3] ~= '1' then
+  if not retries then
     finish(id, record, 'c:')
   elseif retry(id, record) then
     leasable = leasable + 1

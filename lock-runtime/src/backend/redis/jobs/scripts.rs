@@ -2,24 +2,30 @@
 
 use crate::backend::redis::client::script::LuaScript;
 
+/// Builds a script whose files run only if the queue needs no repair.
 macro_rules! script {
-    // Runs `$file` only if the queue needs no repair.
     ($($file:literal),+) => {
-        script!(@whole "local damage = repair() if damage then return damage end\n", $(include_str!($file)),+)
-    };
-    (@whole $($part:expr),+) => {
-        LuaScript::new(&[include_str!("overdue.lua"), include_str!("lib.lua"), include_str!("repair.lua"), $($part),+])
+        LuaScript::new(&[
+            include_str!("overdue.lua"),
+            include_str!("lib.lua"),
+            include_str!("repair.lua"),
+            include_str!("repair_first.lua"),
+            $(include_str!($file)),+
+        ])
     };
 }
 
-/// Repairs the next batch of job queue entries after Redis evicted a key. `ARGV[1]` identifies the
-/// client.
-pub(super) static REPAIR: LuaScript = script!(@whole "return repair(ARGV[1])");
+pub(super) static REPAIR: LuaScript = LuaScript::new(&[
+    include_str!("overdue.lua"),
+    include_str!("lib.lua"),
+    include_str!("repair.lua"),
+    include_str!("repair_next.lua"),
+]);
 pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
 pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 /// The half of [`HAS_UNFINISHED`] that needs only the key `scheduled_groups`.
 pub(super) static FIRST_OVERDUE: LuaScript =
-    LuaScript::new(&[include_str!("overdue.lua"), "return first_overdue(ARGV[1])"]);
+    LuaScript::new(&[include_str!("overdue.lua"), include_str!("first_overdue.lua")]);
 pub(super) static LEASE: LuaScript = script!("lease.lua");
 pub(super) static SIGN_OFF: LuaScript = script!("sign_off.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");

@@ -1,24 +1,32 @@
--- Records a job's result. ARGV: id, token, result, delay, the cause of a
--- death or of an unsupported job, error (optional).
--- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
-local id, token, result = ARGV[1], ARGV[2], ARGV[3]
-local cause, error = ARGV[5], ARGV[6]
+-- Records a job's result.
+local id = ARGV[1]
+local token = ARGV[2]
+local result = ARGV[3]
+local delay = tonumber(ARGV[4])
+-- Why the job is dead or unsupported.
+local cause = ARGV[5]
+local error = ARGV[6]
+-- With EXHAUSTED, the job is dead because it has no attempts left.
+local NOT_LEASED = 0
+local SETTLED = 1
+local EXHAUSTED = 2
+
 local record = read(id)
 
 if result == 'done' then
   if not record then
-    return is_remembered('d:' .. id) and 1 or 0
+    return is_remembered('d:' .. id) and SETTLED or NOT_LEASED
   end
   -- See `JobResult::Done`.
   if record.token and record.token ~= token and not record.stalls then
-    return 0
+    return NOT_LEASED
   end
 elseif not is_leased(record, token) then
   -- The job lease has already ended, and LEASES remembers how: `ended` is '=' followed by the
   -- result. If this request was resent, use `ended` to repeat the original reply.
   local ended = redis.call('HGET', LEASES, token)
   if ended == '=exhausted' and result == 'retry' then
-    return 2
+    return EXHAUSTED
   end
   if ended == '=expired' and result == 'postponed' and record and not record.cause then
     -- The expiry of the job lease was counted as a failed attempt. The worker now reports that the
@@ -31,7 +39,7 @@ elseif not is_leased(record, token) then
     record.tried = math.max(record.tried - 1, 0)
     write(id, record)
   end
-  return ended == '=' .. result and 1 or 0
+  return ended == '=' .. result and SETTLED or NOT_LEASED
 end
 
 local refusal = begin()
@@ -39,8 +47,12 @@ if refusal then
   return refusal
 end
 unpark(id, record)
-record.missed_slots = result == 'no_slot' and (record.missed_slots or 0) + 1 or nil
-local reply = 1
+if result == 'no_slot' then
+  record.missed_slots = (record.missed_slots or 0) + 1
+else
+  record.missed_slots = nil
+end
+local reply = SETTLED
 local has_due
 if result == 'done' then
   -- Finish the job even if another worker has leased it in the meantime.
@@ -50,7 +62,8 @@ elseif result == 'dead' then
   has_due = dead_letter(id, record, cause, error, 'dead')
 elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
-  record.unsupported, record.error = cause, error
+  record.unsupported = cause
+  record.error = error
   write(id, record)
   -- Each worker has a cursor into the list of unsupported jobs. Put this job after all jobs and
   -- cursors, even if the clock was set back, so that no worker skips it.
@@ -67,14 +80,17 @@ elseif result == 'handed_back' or result == 'no_slot' then
   has_due = true
 else
   local is_attempt = result == 'retry'
-  record.tried = record.tried + (is_attempt and 1 or 0)
+  if is_attempt then
+    record.tried = record.tried + 1
+  end
   if is_attempt and record.tried >= record.attempts then
     has_due = dead_letter(id, record, cause, error, 'exhausted')
-    reply = 2
+    reply = EXHAUSTED
   else
     end_lease(id, record, result)
     keep_only_error_of_run(record)
-    record.due, record.error = now + tonumber(ARGV[4]), error or record.error
+    record.due = now + delay
+    record.error = error or record.error
     wait(id, record, true)
     -- Each worker must learn the time of the retry.
     notify()

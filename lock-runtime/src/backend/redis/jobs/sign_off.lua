@@ -1,5 +1,7 @@
--- Removes the worker ARGV[1] from the idle ones. It may just have been woken for a job.
-local refusal = refused('ZREM', IDLE, ARGV[1])
+-- Removes a worker from the idle ones. It may just have been woken for a job.
+local worker_id = ARGV[1]
+
+local refusal = refused('ZREM', IDLE, worker_id)
 if refusal then
   return refusal
 end
