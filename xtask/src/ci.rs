@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
 use crate::{
-    bench, changes, dependencies, etcd, fault_runs, install_lines, integrations, kubernetes, mysql, packages, readme,
-    release, safeguards, servers, test,
+    bench, changes, dependencies, etcd, fault_runs, install_lines, integrations, kubernetes, lua, mysql, packages,
+    readme, release, safeguards, servers, test,
 };
 
 /// The minimum supported Rust version.
@@ -33,6 +33,7 @@ type Step = (&'static str, fn(&Shell) -> Result<()>);
 /// come first.
 const EACH_MERGE: &[Step] = &[
     ("format", format),
+    ("luacheck", lua::check),
     ("clippy", clippy),
     ("without features", |shell| clippy_with(shell, "")),
     ("PostgreSQL alone", postgres_alone),

@@ -13,6 +13,7 @@ mod flags;
 mod install_lines;
 mod integrations;
 mod kubernetes;
+mod lua;
 mod mysql;
 mod packages;
 mod readme;

@@ -25,6 +25,7 @@ pub(crate) const BROWSER: &[Program] = &[("chromium", "chromium"), ("chromedrive
 pub(crate) const PROMETHEUS: &[Program] = &[("prometheus", "prometheus")];
 /// Install the Redis clients of other languages.
 pub(crate) const PIP_AND_NPM: &[Program] = &[("pip3", "python3-pip"), ("npm", "npm")];
+pub(crate) const LUACHECK: &[Program] = &[("luacheck", "lua-check")];
 /// Counts instructions.
 pub(crate) const VALGRIND: &[Program] = &[("valgrind", "valgrind")];
 /// Shifts the clock of a process.
