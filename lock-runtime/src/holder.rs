@@ -247,22 +247,31 @@ impl<'a> ValueParts<'a> {
     }
 }
 
-/// Returns true if `value` belongs to a read lock or a semaphore. Only those values have a fourth
-/// tab-separated field, after the timestamp: `shared`, or the number of permits.
+/// Returns the fourth field of `value` if it is a mode: `shared`, or the number of permits. Keep in
+/// sync with `backend/redis/lua/lib/values.lua`.
+fn mode_of(value: &[u8]) -> Option<&[u8]> {
+    let is_number = |field: &[u8]| !field.is_empty() && field.iter().all(u8::is_ascii_digit);
+    let mut fields = value.split(|byte| *byte == b'\t').skip(2);
+    let since = fields.next()?;
+    let mode = fields.next()?;
+    let is_reserved = value.ends_with(b"\t-next");
+    if is_number(since) && (mode == b"shared" || is_number(mode)) && !is_reserved {
+        Some(mode)
+    } else {
+        None
+    }
+}
+
+/// Returns true if `value` belongs to a holder of a read lock or a semaphore.
+#[cfg(any(test, feature = "redis"))]
 pub(crate) fn is_shared(value: &[u8]) -> bool {
-    let mut parts = value.split(|byte| *byte == b'\t').skip(2);
-    let is_number = |part: &[u8]| !part.is_empty() && part.iter().all(u8::is_ascii_digit);
-    let is_mode = |part: &[u8]| part.first().is_some_and(u8::is_ascii_alphanumeric);
-    parts.next().is_some_and(is_number) && parts.next().is_some_and(is_mode) && parts.next().is_none()
+    mode_of(value).is_some()
 }
 
 /// Returns the `permits` option that is stored in a lock's value, or `None` if the lock is not a
 /// semaphore.
 pub(crate) fn permits_of(value: &str) -> Option<u32> {
-    if !is_shared(value.as_bytes()) {
-        return None;
-    }
-    value.rsplit('\t').next()?.parse().ok()
+    str::from_utf8(mode_of(value.as_bytes())?).ok()?.parse().ok()
 }
 
 pub(crate) fn token_of(value: &str) -> &str {
@@ -504,6 +513,24 @@ mod tests {
             let holder = holder(value);
             assert_eq!((holder.token(), holder.owner(), holder.function()), (value, "", ""));
             assert_eq!(holder.since(), None);
+        }
+    }
+
+    #[test]
+    fn unknown_fields_are_no_mode_and_hide_none() {
+        for (tail, shared, permits) in [
+            ("\tlater", false, None),
+            ("\t\t3", false, None),
+            ("\tshared\tlater", true, None),
+            ("\t3\t7", true, Some(3)),
+            ("\t3\tlater\t-next", false, None),
+        ] {
+            let value = format!("token owner\tpack\t1700000000000{tail}");
+            assert_eq!(
+                (is_shared(value.as_bytes()), permits_of(&value)),
+                (shared, permits),
+                "{value}"
+            );
         }
     }
 }

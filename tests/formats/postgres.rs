@@ -9,7 +9,7 @@ use lock_tests::Fixture;
 use serde_json::{Map, Value};
 use tokio_postgres::{AsyncMessage, NoTls, SimpleQueryMessage};
 
-use crate::sample::{Sample, fill, fits};
+use crate::sample::{LATER_FIELDS, Sample, fill, fits};
 use crate::{shop, workshop};
 
 const ROWS: Sample = Sample(include_str!("samples/postgres.txt"));
@@ -118,6 +118,45 @@ async fn rows_are_read() {
     shop::read_all(restore(&ROWS).await.manager()).await;
 }
 
+/// Returns statements that add fields to each stored text, as a later version might.
+fn grow() -> String {
+    format!(
+        r#"UPDATE holder SET value = value || '{LATER_FIELDS}'; UPDATE waiter SET value = value || '{LATER_FIELDS}',
+            grant_terms = grant_terms || '{{"later": 7}}';
+        UPDATE expiring_value SET value = '{{"later":[1],' || substr(value, 2) WHERE kind = 'result';
+        UPDATE job SET payload = '{{"later":[1],' || substr(payload, 2)"#
+    )
+}
+
+#[tokio::test]
+async fn rows_with_unknown_fields_are_read() {
+    let fixture = restore(&ROWS).await;
+    sql(&fixture, &grow());
+    shop::read_all(fixture.manager()).await;
+}
+
+#[tokio::test]
+async fn holder_and_waiter_with_unknown_fields_keep_their_turns() {
+    let fixture = restore(&ROWS).await;
+    sql(
+        &fixture,
+        "CREATE TABLE kept AS TABLE waiter; DELETE FROM waiter; DELETE FROM holder",
+    );
+    let guard = shop::write_lock(fixture.manager()).await;
+    sql(
+        &fixture,
+        &format!(
+            "INSERT INTO waiter TABLE kept; UPDATE waiter SET number = nextval('fence'); {}",
+            grow()
+        ),
+    );
+    shop::pass_lock_through_waiter(&fixture, guard, || {
+        let value = sql(&fixture, "SELECT value FROM holder");
+        assert!(value.contains(" two\t") && value.ends_with(LATER_FIELDS), "{value}");
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn rows_of_a_worker_are_reproduced() {
     let fixture = Fixture::postgres().await;
@@ -153,9 +192,13 @@ async fn messages_are_reproduced() {
 
 #[tokio::test]
 async fn grant_is_read() {
-    let fixture = Fixture::postgres().await;
     let grant = MESSAGES.0.lines().find(|line| line.contains(shop::FENCE)).unwrap();
     let message = fill(grant, ["%s", shop::FENCE, "%s"]);
-    let send = format!("SELECT pg_notify('distributed_lock', format('{message}', token, request_number)) FROM waiter");
-    shop::read_grant(&fixture, || drop(sql(&fixture, &send))).await;
+    let with_unknown_fields = message.replace("\"]", " later\", 7]");
+    for message in [message, with_unknown_fields] {
+        let fixture = Fixture::postgres().await;
+        let send =
+            format!("SELECT pg_notify('distributed_lock', format('{message}', token, request_number)) FROM waiter");
+        shop::read_grant(&fixture, || drop(sql(&fixture, &send))).await;
+    }
 }

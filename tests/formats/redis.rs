@@ -7,7 +7,7 @@ use lock_tests::common::ms;
 use lock_tests::{Fixture, RedisServer, RedlockGroup};
 use redis::{Client, Commands, Connection};
 
-use crate::sample::{Sample, fill};
+use crate::sample::{LATER_FIELDS, Sample, fill, grown};
 use crate::{shop, workshop};
 
 const KEYS: Sample = Sample(include_str!("samples/redis.txt"));
@@ -49,9 +49,9 @@ fn dump(server: &RedisServer) -> Vec<String> {
     lines
 }
 
-fn restore(server: &RedisServer, sample: &Sample) {
+fn restore(server: &RedisServer, commands: impl Iterator<Item = Vec<String>>) {
     let mut connection = connect(server);
-    for command in sample.items() {
+    for command in commands {
         redis::cmd(&command[0])
             .arg(&command[1..])
             .exec(&mut connection)
@@ -78,8 +78,49 @@ async fn keys_are_reproduced() {
 #[tokio::test]
 async fn keys_are_read() {
     let fixture = Fixture::redis().await;
-    restore(fixture.server().unwrap(), &KEYS);
+    restore(fixture.server().unwrap(), KEYS.items());
     shop::read_all(fixture.manager()).await;
+}
+
+#[tokio::test]
+async fn keys_with_unknown_fields_are_read() {
+    let fixture = Fixture::redis().await;
+    let commands = KEYS
+        .items()
+        .map(|command| command.iter().map(|word| grown(word)).collect());
+    restore(fixture.server().unwrap(), commands);
+    shop::read_all(fixture.manager()).await;
+}
+
+#[tokio::test]
+async fn holder_and_waiter_with_unknown_fields_keep_their_turns() {
+    let fixture = Fixture::redis().await;
+    let server = fixture.server().unwrap();
+    let guard = shop::write_lock(fixture.manager()).await;
+    server.cli(&["APPEND", "lock:order", LATER_FIELDS]);
+    let position = KEYS.items().find(|command| command[1].contains(":waiters:")).unwrap();
+    let (value, fields) = position[3].split_once('\n').unwrap();
+    let mut connection = connect(server);
+    let mut subscriber = connection.as_pubsub();
+    subscriber.subscribe(fields.rsplit(' ').next()).unwrap();
+    subscriber.set_read_timeout(Some(lock_tests::TIMEOUT)).unwrap();
+    server.cli(&["ZADD", &position[1], &position[2], &grown(&position[3])]);
+    shop::pass_lock_through_waiter(&fixture, guard, || {
+        assert!(server.get("lock:order").unwrap().starts_with(&grown(value)));
+        let grant: String = subscriber.get_message().unwrap().get_payload().unwrap();
+        assert!(value.starts_with(grant.rsplit(' ').next().unwrap()), "{grant}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn lock_that_is_reserved_for_reader_with_unknown_fields_has_no_holder() {
+    let fixture = Fixture::redis().await;
+    let reader = KEYS.items().find(|command| command[1] == "lock:prices").unwrap();
+    let reserved = format!("{}\t-next", grown(&reader[2]));
+    let guard = fixture.manager().lock("prices").shared().acquire().await.unwrap();
+    fixture.server().unwrap().cli(&["SET", "lock:prices", &reserved]);
+    assert!(guard.lease().extend().await.unwrap_err().is_lost());
 }
 
 #[tokio::test]
@@ -92,7 +133,7 @@ async fn keys_of_a_worker_are_reproduced() {
 #[tokio::test]
 async fn keys_of_a_worker_are_read() {
     let fixture = Fixture::redis().await;
-    restore(fixture.server().unwrap(), &WORKER);
+    restore(fixture.server().unwrap(), WORKER.items());
     workshop::read(&fixture).await;
 }
 
@@ -109,7 +150,7 @@ async fn keys_of_redlock_are_reproduced() {
 async fn keys_of_redlock_are_read() {
     let group = RedlockGroup::start(3);
     for server in &group.members {
-        restore(server, &REDLOCK);
+        restore(server, REDLOCK.items());
         // With the sample's run id, the server would count as restarted, and not vote.
         let info = server.cli(&["INFO", "server"]);
         let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();
@@ -141,19 +182,21 @@ async fn messages_are_reproduced() {
 
 #[tokio::test]
 async fn grant_is_read() {
-    let fixture = Fixture::redis().await;
-    let grant = MESSAGES.0.split('"').nth(1).unwrap();
-    let send = || {
-        for line in dump(fixture.server().unwrap())
-            .iter()
-            .filter(|line| line.contains(":waiters:"))
-        {
-            let position: Vec<_> = line.rsplit(" | ").next().unwrap().split(' ').collect();
-            if let [token, .., request, channel] = position[..] {
-                let message = fill(grant, [shop::FENCE, request, token]);
-                fixture.server().unwrap().cli(&["PUBLISH", channel, &message]);
+    for later_fields in ["", " later 7"] {
+        let fixture = Fixture::redis().await;
+        let grant = MESSAGES.0.split('"').nth(1).unwrap();
+        let send = || {
+            for line in dump(fixture.server().unwrap())
+                .iter()
+                .filter(|line| line.contains(":waiters:"))
+            {
+                let position: Vec<_> = line.rsplit(" | ").next().unwrap().split(' ').collect();
+                if let [token, .., request, channel] = position[..] {
+                    let message = fill(grant, [shop::FENCE, request, token]) + later_fields;
+                    fixture.server().unwrap().cli(&["PUBLISH", channel, &message]);
+                }
             }
-        }
-    };
-    shop::read_grant(&fixture, send).await;
+        };
+        shop::read_grant(&fixture, send).await;
+    }
 }

@@ -12,6 +12,9 @@ use tokio::time::{Instant, sleep};
 /// The number of digits of a time in milliseconds.
 const TIME_WIDTH: usize = 13;
 
+/// The end of a lock's value. One field could pass for a mode's name, and one for a number of permits.
+pub(crate) const LATER_FIELDS: &str = "\tlater\t7";
+
 pub(crate) struct Sample(pub(crate) &'static str);
 
 impl Sample {
@@ -52,6 +55,25 @@ impl Sample {
             );
             sleep(Duration::from_millis(100)).await;
         }
+    }
+}
+
+/// Returns a stored text as a later version might write it, with more fields.
+pub(crate) fn grown(text: &str) -> String {
+    if let Some(fields) = text.strip_prefix("{\"") {
+        return format!("{{\"later\":[1],\"{fields}");
+    }
+    if let Some((value, entry)) = text.split_once('\n') {
+        return format!("{}\n{entry} later 7", grown(value));
+    }
+    if let Some(value) = text.strip_suffix("\t-waited") {
+        return format!("{}\t-waited", grown(value));
+    }
+    let is_lock_value = text.contains('\t');
+    if is_lock_value {
+        format!("{text}{LATER_FIELDS}")
+    } else {
+        text.to_owned()
     }
 }
 

@@ -122,6 +122,25 @@ async fn read_position(locks: &LockManager) {
     assert!(!can_acquire(locks, "order").await, "the waiter was overtaken");
 }
 
+/// The sample's waiter is in the queue. It must get the lock after `guard` and before a later call.
+/// `check` runs while it holds the lock.
+pub(crate) async fn pass_lock_through_waiter(fixture: &Fixture, guard: LockGuard, check: impl FnOnce()) {
+    let locks = fixture.manager();
+    let holder = async || locks.inspect("order").await.unwrap().unwrap();
+    let later = tokio::spawn(fixture.another_manager().lock("order").wait(LONG).acquire());
+    eventually("both wait", TIMEOUT, async || {
+        holder().await.waiting_processes().len() == 2
+    })
+    .await;
+    guard.lease().extend().await.unwrap();
+    assert_eq!(holder().await.function(), "pack");
+    guard.release().await.unwrap();
+    assert_eq!(holder().await.function(), "cancel");
+    check();
+    locks.force_release("order").await.unwrap();
+    drop(within(TIMEOUT, "the later call", later).await.unwrap().unwrap());
+}
+
 /// Causes a grant, a new job and the end of a job.
 pub(crate) async fn write_messages(fixture: &Fixture) {
     let locks = fixture.manager();

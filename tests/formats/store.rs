@@ -7,7 +7,7 @@ use lock_tests::sqlite_store::SqliteStore;
 use rusqlite::Connection;
 use tempfile::NamedTempFile;
 
-use crate::sample::Sample;
+use crate::sample::{Sample, grown};
 use crate::shop;
 
 const ITEMS: Sample = Sample(include_str!("samples/store.txt"));
@@ -36,16 +36,18 @@ async fn items_are_reproduced() {
 
 #[tokio::test]
 async fn items_are_read() {
-    let file = NamedTempFile::new().unwrap();
-    let (locks, database) = connect(file.path()).await;
-    for item in ITEMS.items() {
-        let insert = match &*item[0] {
-            "lock" => "INSERT INTO locks VALUES (NULL, ?, ?, 4e9)",
-            _ => "INSERT INTO lock_values VALUES (?, ?, 4e9)",
-        };
-        database.execute(insert, [&item[1], &item[2]]).unwrap();
+    for version in [str::to_owned, grown] {
+        let file = NamedTempFile::new().unwrap();
+        let (locks, database) = connect(file.path()).await;
+        for item in ITEMS.items() {
+            let insert = match &*item[0] {
+                "lock" => "INSERT INTO locks VALUES (NULL, ?, ?, 4e9)",
+                _ => "INSERT INTO lock_values VALUES (?, ?, 4e9)",
+            };
+            database.execute(insert, [&item[1], &version(&item[2])]).unwrap();
+        }
+        shop::read_lock(&locks).await;
+        shop::read_results(&locks).await;
+        shop::read_schedules(&locks).await;
     }
-    shop::read_lock(&locks).await;
-    shop::read_results(&locks).await;
-    shop::read_schedules(&locks).await;
 }

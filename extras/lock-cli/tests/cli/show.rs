@@ -380,3 +380,22 @@ async fn arguments_of_jobs_are_shown_only_on_request() {
         assert_eq!(run(&url, &["queue", "--arguments", "retry", "--all"]).code, 2);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_with_unknown_fields_is_shown_and_released() {
+    let server = RedisServer::start();
+    let _guard = web_1(&server)
+        .await
+        .lock("order:7")
+        .name("pack")
+        .acquire()
+        .await
+        .unwrap();
+    server.cli(&["APPEND", "lock:order:7", "\tlater\t7"]);
+    for command in [&["show", "order:7"][..], &["list"]] {
+        let line = run(&server.url(), command).line("pack");
+        assert!(!line.contains("later"), "{line}");
+    }
+    assert_eq!(run(&server.url(), &["release", "order:7", "--yes"]).code, 0);
+    assert_eq!(server.get("lock:order:7"), None);
+}

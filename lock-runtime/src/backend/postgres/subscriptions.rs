@@ -70,12 +70,14 @@ impl Subscriptions {
     /// Handles a message of the form `[topic, note]` by waking the topic's subscribers. A waiter's
     /// note is a grant. Any other note says how an operator changed queued jobs.
     pub(super) fn deliver(&self, message: Value) {
-        let (name, note): (String, Option<String>) = json::decode(message).unwrap_or_default();
-        let Some(topic) = self.find(&name) else {
+        // A later version may send more than a name and a note.
+        let parts: Vec<serde_json::Value> = json::decode(message).unwrap_or_default();
+        let name = parts.first().and_then(|name| name.as_str()).unwrap_or_default();
+        let Some(topic) = self.find(name) else {
             return;
         };
-        match note {
-            Some(grant) if name.starts_with(WAITER) => *topic.grant.lock() = parse_grant(&grant),
+        match parts.get(1).and_then(|note| note.as_str()) {
+            Some(grant) if name.starts_with(WAITER) => *topic.grant.lock() = parse_grant(grant),
             Some(change) => tracing::info!(%change, "an operator changed queued jobs"),
             None => {}
         }
@@ -99,10 +101,10 @@ impl Subscriptions {
 
 /// Parses a fencing token and a request number.
 fn parse_grant(note: &str) -> Option<Notification> {
-    let (fence, request_number) = note.split_once(' ')?;
+    let mut fields = note.split_ascii_whitespace();
     Some(Notification::Granted {
-        fence: fence.parse::<u64>().ok()?.into(),
-        request_number: request_number.parse().ok()?,
+        fence: fields.next()?.parse::<u64>().ok()?.into(),
+        request_number: fields.next()?.parse().ok()?,
     })
 }
 

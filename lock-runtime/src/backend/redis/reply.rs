@@ -79,8 +79,10 @@ pub(super) fn fence(reply: &Value) -> BackendResult<Fence> {
 
 /// Parses a pub/sub message for a waiter. Returns the waiter's owner token and the notification.
 pub(super) fn grant_message(message: &[u8]) -> Option<(Uuid, Notification)> {
-    let (fence, rest) = str::from_utf8(message).ok()?.split_once(' ')?;
-    let (request_number, token) = rest.split_once(' ')?;
+    let mut fields = str::from_utf8(message).ok()?.split_ascii_whitespace();
+    let fence = fields.next()?;
+    let request_number = fields.next()?;
+    let token = fields.next()?;
     let notification = match fence {
         "0" => Notification::Changed,
         fence => Notification::Granted {

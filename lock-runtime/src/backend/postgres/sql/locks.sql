@@ -224,6 +224,7 @@ DECLARE
   -- Only the releasing client would learn that the commit gave up waiting for its standby.
   may_grant boolean := current_setting('synchronous_standby_names') = '';
   new_fence bigint;
+  fields text[];
 BEGIN
   FOR waiting IN
     SELECT * FROM waiters(lock_name) WHERE (until > clock_timestamp()) IS NOT FALSE
@@ -240,10 +241,9 @@ BEGIN
       new_fence := next_fences(horizon_of(lock_name), (waiting.grant_terms->'fences')::bigint);
       DELETE FROM waiter WHERE name = lock_name AND token = waiting.token;
       -- The value's timestamp is as old as the waiter's row, so replace it.
-      INSERT INTO holder VALUES (lock_name, waiting.token,
-        rtrim(concat_ws(chr(9), split_part(waiting.value, chr(9), 1),
-          split_part(waiting.value, chr(9), 2), epoch_us(clock_timestamp()) / 1000,
-          split_part(waiting.value, chr(9), 4)), chr(9)),
+      fields := string_to_array(waiting.value, chr(9));
+      fields[3] := epoch_us(clock_timestamp()) / 1000;
+      INSERT INTO holder VALUES (lock_name, waiting.token, array_to_string(fields, chr(9), ''),
         waiting.mode, new_fence, (waiting.grant_terms->'ttl_ms')::bigint, false,
         clock_timestamp() + from_ms((waiting.grant_terms->'grant_ms')::bigint));
       PERFORM set_config('distributed_lock.has_granted', 'on', true);

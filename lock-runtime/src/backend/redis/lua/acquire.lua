@@ -47,7 +47,9 @@ end
 -- Appends WAITERS_FLAG to the lock's value, if its holder is an exclusive claim of this library.
 local function set_waiters_flag(lock)
   local held = lock.value
-  if not held or not string.find(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
+  if not held or lock.mode or has_flag(held, WAITERS_FLAG)
+    or not string.find(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d')
+  then
     return
   end
   if redis.pcall('SET', lock.name, held .. WAITERS_FLAG, 'KEEPTTL').err then

@@ -41,9 +41,9 @@ local function oldest_holder(held, holders, now, limit)
   local first = held
   local first_since = math.huge
   for i = 1, #values do
-    -- Read the holder's start time from the end of its value. Matching against the whole value
-    -- would take five times as long.
-    local since = tonumber(string.match(string.sub(values[i], -32), '\t(%d+)\t%w+$'))
+    -- Skip the first field with a plain search, which is much faster than a pattern.
+    local first_tab = string.find(values[i], '\t', 1, true) or 0
+    local since = tonumber(string.match(values[i], '\t(%d+)', first_tab + 1))
     if since and since < first_since then
       first = values[i]
       first_since = since

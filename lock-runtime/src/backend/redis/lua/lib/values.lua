@@ -3,6 +3,7 @@
 -- - the function
 -- - the time of the request (ms since 1970)
 -- - unless the claim is exclusive, its mode: `shared`, or the number of semaphore permits
+-- - any fields of a later version. The fourth field is a mode only if it looks like one.
 -- - at most one of the two flags below
 
 -- A waiter appends this to the value of an exclusive lock. The holder's release then does not just
@@ -23,11 +24,22 @@ end
 
 -- Returns 'shared', a semaphore's permit count, or nil for an exclusive or reserved lock.
 local function mode_of(value)
-  return string.match(value, '^[^\t]*\t[^\t]*\t%d+\t(%w+)$')
+  local field, tab = string.match(value, '^[^\t]*\t[^\t]*\t%d+\t([^\t]+)(\t?)')
+  if not field or (tab ~= '' and has_flag(value, RESERVED_FLAG)) then
+    return nil
+  end
+  if field == 'shared' or not string.find(field, '%D') then
+    return field
+  end
+  return nil
 end
 
--- Returns true if `held`, the lock's stored value, equals `value` with or without the waiters flag.
+-- Returns true if `held`, the reply to a GET of the lock, is `value`, perhaps with more fields.
 local function is_held_by(held, value)
-  return held == value or held == value .. WAITERS_FLAG
+  if held == value then
+    return true
+  end
+  return type(held) == 'string' and string.sub(held, 1, #value + 1) == value .. '\t'
+    and not has_flag(held, RESERVED_FLAG)
 end
 

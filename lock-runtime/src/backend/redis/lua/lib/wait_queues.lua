@@ -7,6 +7,7 @@
 --   tokens, a release only reserves the lock, and the claim must send another acquire.
 -- - how many calls are waiting in the claim's process
 -- - the number of the claim's last request, and the channel for its messages
+-- - any fields of a later version
 --
 -- A message is a fencing token (0 for "send another acquire"), the request number, and the owner
 -- token.
@@ -233,7 +234,9 @@ end
 
 local function notify(entry, fence)
   if entry and entry.value ~= GAP then
-    redis.pcall('PUBLISH', entry.channel, (fence or '0') .. ' ' .. entry.request_number .. ' ' .. entry.token)
+    -- A namespace can contain spaces, so the channel ends only after its last part.
+    local channel = string.match(entry.channel, '^.*:granted:%S*') or entry.channel
+    redis.pcall('PUBLISH', channel, (fence or '0') .. ' ' .. entry.request_number .. ' ' .. entry.token)
   end
 end
 
