@@ -8,6 +8,7 @@
 )]
 
 mod browser;
+mod certificates;
 mod clock;
 mod commands;
 mod page;
