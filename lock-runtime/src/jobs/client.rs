@@ -122,12 +122,26 @@ impl JobClient {
         let deadline = Deadline::after(&self.background.without_thread(), timeout);
         async move {
             let mut delays = doubling_delays();
-            let policy = |error: &BackendError| match error.kind {
-                BackendErrorKind::Transient => delays.next(),
-                _ => None,
+            let mut answer = None;
+            let policy = |error: &BackendError| {
+                if error.away != Away::Silent {
+                    answer = Some(error.reason.clone());
+                }
+                match error.kind {
+                    BackendErrorKind::Transient => delays.next(),
+                    _ => None,
+                }
             };
             let send = || request(&*store, REPLY_TIMEOUT.min(deadline.left()));
-            retry(&deadline, policy, send).await
+            retry(&deadline, policy, send).await.map_err(|mut failure| {
+                // The last attempt may have had too little time to learn the cause.
+                if failure.away == Away::Silent
+                    && let Some(answer) = answer
+                {
+                    failure.reason = format!("{}; an earlier attempt failed with: {answer}", failure.reason);
+                }
+                failure
+            })
         }
     }
 
@@ -157,7 +171,24 @@ impl<T, Q> StoreRequest<T> for Q where
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use super::*;
+
+    #[tokio::test]
+    async fn timeout_of_last_attempt_does_not_hide_earlier_answer() {
+        let client = JobClient::new(&LockManager::in_memory(), None).unwrap();
+        let has_answered = AtomicBool::new(false);
+        let request = client.request(move |_, _| {
+            let failure = if has_answered.swap(true, Ordering::Relaxed) {
+                BackendError::transient(Away::Silent, "no reply")
+            } else {
+                BackendError::transient(Away::No, "a table is missing")
+            };
+            Box::pin(std::future::ready(Err::<(), _>(failure)))
+        });
+        assert!(request.await.unwrap_err().reason.contains("a table is missing"));
+    }
 
     #[tokio::test]
     async fn background_retry_does_not_keep_thread_alive() {
