@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use accounts::Error;
-use lock_runtime::jobs::{IntoJob, JobOutcome, JobState, PreparedJob, JobId};
+use lock_runtime::jobs::{IntoJob, JobId, JobOutcome, JobState, PreparedJob};
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::within;
@@ -133,4 +133,22 @@ async fn job_of_stack_goes_to_top_tied_lease() {
             assert!(bank.locks.queue().get(job_id).await.unwrap().is_some());
         }
     }
+}
+
+#[distributed_lock(key = "order", manager = tenant.locks)]
+async fn enqueue_without_commit(tenant: &Tenant) -> Result<sqlx::Result<JobId>, Error> {
+    let mut tx = TiedTransaction::begin(&tenant.pool).await?;
+    Ok(tx.enqueue(audit(&tenant.locks)).await)
+}
+
+#[tokio::test]
+async fn missing_table_is_named_with_its_cure() {
+    let bank = Bank::open().await;
+    let tenant = Tenant::of(&bank).await;
+    bank.server.sql("DROP TABLE distributed_lock.job CASCADE");
+    let error = enqueue_without_commit(&tenant).await.unwrap().unwrap_err().to_string();
+    assert!(
+        error.contains("distributed_lock.job") && error.contains("SCHEMA"),
+        "{error}"
+    );
 }

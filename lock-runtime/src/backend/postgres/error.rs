@@ -23,7 +23,7 @@ const PGBOUNCER: &str = "08P01";
 /// The guide's statements do not help if an administrator has hidden a part of the catalog.
 const CATALOG_ADVICE: &str = "; that is a part of the system catalog, so have a superuser grant this role access to it";
 
-const SCHEMA_ADVICE: &str = "; to create what is missing of the schema `distributed_lock`, run the SQL in \
+pub(crate) const SCHEMA_ADVICE: &str = "; to create what is missing of the schema `distributed_lock`, run the SQL in \
     `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints";
 
 const ROW_SECURITY_ADVICE: &str =

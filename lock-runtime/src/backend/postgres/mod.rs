@@ -51,6 +51,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::connector::Connector;
 use self::endpoint::Endpoint;
+#[cfg(feature = "__sqlx")]
+pub(crate) use self::error::SCHEMA_ADVICE;
 use self::hosts::Hosts;
 use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
 use self::pool::{Kind, PendingReply, Pool};

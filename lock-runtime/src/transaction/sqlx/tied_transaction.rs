@@ -14,6 +14,7 @@ use tracing::Instrument;
 
 use super::sqlx::{Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction};
 use crate::backend::BoxFuture;
+use crate::backend::postgres::SCHEMA_ADVICE;
 use crate::error::LockError;
 use crate::hold::commits::CommitOwners;
 #[cfg(feature = "queue")]
@@ -22,6 +23,7 @@ use crate::transaction::tie::Tie;
 
 /// The SQLSTATE codes for a missing schema and a missing function.
 const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
+const NO_TABLE: &str = "42P01";
 
 /// An sqlx transaction that commits only if no other holder has taken over the lock, however long
 /// this process is paused. The locks must be in the same database as your data: see
@@ -343,7 +345,22 @@ async fn execute(connection: &mut PgConnection, sql: String) -> Result<(), Error
     // sqlx 0.8 and 0.9 take different types for SQL text, and a `QueryBuilder` returns the right
     // one.
     let sql = QueryBuilder::<Postgres>::new(sql);
-    connection.execute(sql.sql()).await.map(drop)
+    connection
+        .execute(sql.sql())
+        .await
+        .map(drop)
+        .map_err(explain_missing_table)
+}
+
+fn explain_missing_table(error: Error) -> Error {
+    match error.as_database_error() {
+        Some(refusal)
+            if refusal.code().as_deref() == Some(NO_TABLE) && refusal.message().contains("distributed_lock.") =>
+        {
+            ours(LockError::unavailable(format!("{}{SCHEMA_ADVICE}", refusal.message())))
+        }
+        _ => error,
+    }
 }
 
 fn ours(error: LockError) -> Error {
