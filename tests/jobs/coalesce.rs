@@ -131,7 +131,10 @@ async fn order_of_map_entries_does_not_matter_but_order_of_list_does() {
 
 #[tokio::test]
 async fn lost_reply_or_dropped_call_leaves_one_shared_job() {
-    for (topology, enqueue) in [(Topology::Redis, "rebuild"), (Topology::Postgres, r#""do":"enqueue""#)] {
+    for (topology, enqueue) in [
+        (Topology::Redis, "rebuild"),
+        (Topology::Postgres, r#""do":"enqueue_all""#),
+    ] {
         let fixture = Fixture::remote(topology, Duration::ZERO).await;
         let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
         let first = fixture.builder().connect().await.unwrap();

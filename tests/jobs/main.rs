@@ -12,6 +12,7 @@
 
 mod admin;
 mod attempts;
+mod batches;
 mod child;
 mod coalesce;
 mod enqueue_method;

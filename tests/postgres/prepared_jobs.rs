@@ -245,3 +245,34 @@ async fn poll_admits_no_more_jobs_of_burst_than_it_can_lease() {
         .unwrap();
     assert!(admitted <= 4 * (sent.lock().unwrap().len() + 2), "{admitted}");
 }
+
+#[tokio::test]
+async fn array_of_jobs_runs_in_its_order_only_if_it_commits() {
+    each_way(async |fixture| {
+        let (locks, sent) = (fixture.manager(), Sent::default());
+        let texts: Vec<_> = (0..40).map(|number| format!("\"{number}\\\0")).collect();
+        let mut last = None;
+        for end in ["ROLLBACK", "COMMIT"] {
+            let prepare = |text: &String| PreparedJob::new(send(locks, &sent, 1, text.clone())).unwrap();
+            let jobs: Vec<_> = texts.iter().map(prepare).collect();
+            let values: Vec<_> = jobs.iter().map(PreparedJob::value).collect();
+            let transaction = session(fixture.url(), "BEGIN").await;
+            for values in [&values[..], &[]] {
+                transaction
+                    .query_typed(PreparedJob::SQL_ALL, &[(&values, Type::TEXT_ARRAY)])
+                    .await
+                    .unwrap();
+            }
+            transaction.batch_execute(end).await.unwrap();
+            last = jobs.last().map(PreparedJob::id);
+        }
+        let queue = locks.queue();
+        let worker = locks.worker().state(locks.clone()).state(sent.clone());
+        worker
+            .run_until(within(TIMEOUT, "the jobs", queue.wait(last.unwrap())))
+            .await
+            .unwrap();
+        assert_eq!(*sent.lock().unwrap(), texts);
+    })
+    .await;
+}

@@ -30,6 +30,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (34, "c494c6095c064481"),
     (35, "ec102842ced05db4"),
     (36, "2070e51070eedd18"),
+    (37, "4974e78e29d876f7"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

@@ -166,7 +166,8 @@ pub enum LockError {
     /// [`max_jobs`](crate::LockManagerBuilder::max_jobs).
     #[cfg(feature = "queue")]
     #[error(
-        "cannot enqueue a job for lock `{key}`: the queue is full ({stored} jobs); start workers, or raise `max_jobs`"
+        "cannot enqueue a job for lock `{key}`: the queue is full ({stored} jobs); start workers, or raise `max_jobs`{}",
+        progress(*.enqueued)
     )]
     #[non_exhaustive]
     QueueFull {
@@ -174,6 +175,8 @@ pub enum LockError {
         key: Key,
         /// The number of jobs in the queue.
         stored: u64,
+        #[doc(hidden)]
+        enqueued: usize,
     },
     /// The job was not enqueued, because its arguments are too large. The body did not run. Pass an
     /// identifier instead of the data, or raise
@@ -691,6 +694,29 @@ impl LockError {
             Self::InvalidWorker { .. } => None,
             Self::AlreadyInstalled | Self::InvalidUrl { .. } | Self::Forked => None,
         }
+    }
+}
+
+#[cfg(feature = "queue")]
+impl LockError {
+    /// Adds to the error of a batch how many jobs the batches before it had.
+    pub(crate) fn after_enqueued(mut self, count: usize) -> Self {
+        match &mut self {
+            Self::QueueFull { enqueued, .. } => *enqueued = count,
+            Self::Unavailable { reason, .. } => reason.push_str(&progress(count)),
+            // No other error follows a request.
+            _ => {}
+        }
+        self
+    }
+}
+
+#[cfg(feature = "queue")]
+fn progress(enqueued: usize) -> String {
+    match enqueued {
+        0 => String::new(),
+        1 => "; the first job of the list was enqueued, and stays".to_owned(),
+        _ => format!("; the first {enqueued} jobs of the list were enqueued, and stay"),
     }
 }
 

@@ -19,6 +19,8 @@ pub(crate) mod tests;
 
 pub use self::declare::return_type::{Outcome, Queued};
 pub use self::enqueue::future::Enqueue;
+#[cfg(feature = "__sqlx")]
+pub(crate) use self::enqueue::prepared_job::array_literals;
 #[cfg(feature = "postgres")]
 pub use self::enqueue::prepared_job::{IntoJob, PreparedJob};
 pub use self::failure_reason::FailureReason;

@@ -152,3 +152,42 @@ async fn missing_table_is_named_with_its_cure() {
         "{error}"
     );
 }
+
+#[distributed_lock(key = "letter:<to>", on_conflict = "queue")]
+async fn send_letter(to: u32, _text: String) -> Result<(), Error> {
+    Ok(())
+}
+
+const AWKWARD: &str = "\"{a,b}\" \\ 'c' NULL \0 ü";
+
+#[distributed_lock(key = "newsletter", manager = tenant.locks)]
+async fn publish(tenant: &Tenant, commits: bool) -> Result<Vec<JobId>, Error> {
+    let mut tx = TiedTransaction::begin(&tenant.pool).await?;
+    let ids = tx
+        .enqueue_all((0..2_001).map(|to| send_letter(to, AWKWARD.to_owned())))
+        .await?;
+    let later = tx.enqueue_all([0, 1].map(|to| send_letter(to, String::new())));
+    later.delay(Duration::from_secs(3_600)).await?;
+    if commits {
+        tx.commit().await?;
+    }
+    Ok(ids)
+}
+
+#[tokio::test]
+async fn list_of_several_batches_is_stored_only_by_its_commit() {
+    let bank = Bank::open().await;
+    let tenant = Tenant::of(&bank).await;
+    publish(&tenant, false).await.unwrap();
+    let ids = publish(&tenant, true).await.unwrap();
+    let queue = tenant.locks.queue();
+    let counts = queue.counts().await.unwrap();
+    assert_eq!((counts.due, counts.scheduled), (2_001, 2));
+    let last = queue.get(ids[2_000]).await.unwrap().unwrap();
+    assert_eq!(last.key().as_str(), "letter:2000");
+    assert!(
+        last.arguments().contains(r#""\"{a,b}\" \\ 'c' NULL \u0000 ü""#),
+        "{}",
+        last.arguments()
+    );
+}

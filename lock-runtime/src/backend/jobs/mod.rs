@@ -42,6 +42,7 @@
 #[cfg(test)]
 pub(in crate::backend) mod tests;
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use uuid::Uuid;
@@ -85,9 +86,16 @@ pub(crate) struct NewJob {
     /// first [starts](JobBackend::start).
     pub(crate) digest: Option<String>,
     pub(crate) max_attempts: u32,
-    /// The job is rejected if the store already has this many jobs, not counting dead ones.
+    /// The most jobs that the store may have afterwards, not counting dead ones. It is the same for
+    /// all jobs of a batch.
     pub(crate) limit: u64,
     pub(crate) due: DueTime,
+}
+
+/// Returns the job by which a store recognizes a batch that it has stored or withdrawn: the last
+/// one that a withdrawal cancels, or else the last. A withdrawal begins at the end.
+pub(crate) fn representative(batch: &[NewJob]) -> Option<&NewJob> {
+    batch.iter().rfind(|job| job.digest.is_none()).or(batch.last())
 }
 
 /// When a new job is due: at the later of these two times. The default is now.
@@ -99,13 +107,14 @@ pub(crate) struct DueTime {
     pub(crate) at_ms: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum EnqueueReply {
-    /// The job was enqueued by this request or an earlier one.
-    Stored,
-    /// No job was added, because this job, the last of the group, has the same digest.
-    Coalesced(Uuid),
-    /// The queue is full. Contains the number of jobs.
+    /// The batch was enqueued by this request or an earlier one.
+    Stored {
+        /// For each job that was not added, the last job of its group, which had the same digest.
+        coalesced: HashMap<Uuid, Uuid>,
+    },
+    /// The queue has no room for the batch, and is unchanged. Contains the number of jobs.
     Full(u64),
 }
 
@@ -474,10 +483,11 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
         Some(Duration::from_secs(10))
     }
 
-    /// Adds a job behind the other jobs that need the same lock, or schedules it.
+    /// Adds each job behind the other jobs that need the same lock, or schedules it: all jobs in
+    /// their order, or none.
     ///
-    /// A request that was stored or coalesced adds no job if it arrives again.
-    fn enqueue(&self, job: &NewJob, timeout: Duration) -> BackendFuture<'_, EnqueueReply>;
+    /// A batch that was stored adds no job if it arrives again.
+    fn enqueue(&self, batch: &[NewJob], timeout: Duration) -> BackendFuture<'_, EnqueueReply>;
 
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
@@ -545,7 +555,8 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     #[cfg(feature = "__admin")]
     fn cancel_waiting(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
 
-    /// Cancels a job whose `enqueue` got no reply. If that request arrives later, it is ignored.
+    /// Cancels a job whose `enqueue` got no reply. If that request arrives later, it is ignored
+    /// if this is its [`representative`].
     fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately.

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::json::millis;
 use crate::backend::jobs::{
     DeadJob, JobCounts, JobRecord, JobState, LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS,
-    MIN_ATTEMPTS_AFTER_DEATHS, NewJob, PollDuty, UNSUPPORTED_ERROR, UnsupportedJob,
+    MIN_ATTEMPTS_AFTER_DEATHS, NewJob, PollDuty, UNSUPPORTED_ERROR, UnsupportedJob, representative,
 };
 
 /// No more jobs are added to a reply once its payloads exceed this size.
@@ -32,16 +32,11 @@ pub(super) struct Envelope<'a> {
 #[derive(Serialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub(super) enum Request<'a> {
-    Enqueue {
-        id: Uuid,
-        key: &'a str,
-        payload: &'a str,
-        digest: Option<&'a str>,
-        delay_ms: u64,
-        attempts: u32,
-        limit: u64,
-        after_ms: u64,
-        at_ms: u64,
+    EnqueueAll {
+        /// That of the batch's representative.
+        id: Option<Uuid>,
+        limit: Option<u64>,
+        jobs: Vec<JobFields<'a>>,
     },
     HasUnfinished {
         key: &'a str,
@@ -126,18 +121,46 @@ pub(super) enum Request<'a> {
     },
 }
 
-impl<'a> Request<'a> {
-    pub(super) fn enqueue(job: &'a NewJob) -> Self {
-        Self::Enqueue {
+/// A new job, as the SQL function `insert_jobs` reads it.
+#[derive(Serialize)]
+pub(super) struct JobFields<'a> {
+    id: Uuid,
+    /// `None` if the request has the namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespace: Option<&'a str>,
+    key: &'a str,
+    payload: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    digest: Option<&'a str>,
+    delay_ms: u64,
+    attempts: u32,
+    after_ms: u64,
+    at_ms: u64,
+}
+
+impl<'a> JobFields<'a> {
+    pub(super) fn new(job: &'a NewJob, namespace: Option<&'a str>) -> Self {
+        Self {
             id: job.id,
+            namespace,
             key: &job.group,
             payload: &job.payload,
             digest: job.digest.as_deref(),
             delay_ms: millis(job.delay),
             attempts: job.max_attempts,
-            limit: job.limit,
             after_ms: job.due.after_ms,
             at_ms: job.due.at_ms,
+        }
+    }
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn enqueue(batch: &'a [NewJob]) -> Self {
+        let representative = representative(batch);
+        Self::EnqueueAll {
+            id: representative.map(|job| job.id),
+            limit: representative.map(|job| job.limit),
+            jobs: batch.iter().map(|job| JobFields::new(job, None)).collect(),
         }
     }
 

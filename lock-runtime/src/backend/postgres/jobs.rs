@@ -4,15 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt, TryFutureExt};
-use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use uuid::Uuid;
 
 use super::Database;
 use super::error::unreadable_reply;
-use super::job_requests::{self, Envelope, Found, Job, Leased, Request};
-use super::json::millis;
+use super::job_requests::{self, Envelope, Found, Job, JobFields, Leased, Request};
+use super::json::{self, millis};
 use super::pool::Kind;
 use super::statements::Encoded;
 use crate::backend::BackendFuture;
@@ -70,13 +69,9 @@ fn read<R: 'static, T: 'static>(reply: Reply<R>, convert: fn(R) -> Option<T>) ->
     Box::pin(reply.map(move |reply| convert(reply?).ok_or_else(unreadable_reply)))
 }
 
-/// Builds the request that enqueues `job`, for the SQL function `enqueue`.
-pub(crate) fn enqueue_request<'a>(namespace: &'a str, job: &'a NewJob) -> impl Serialize {
-    Envelope {
-        request: Request::enqueue(job),
-        namespace,
-        names: &[],
-    }
+/// Returns what the SQL procedures `enqueue` and `enqueue_all` take for `job`.
+pub(crate) fn prepared_value(namespace: &str, job: &NewJob) -> String {
+    json::encode(&JobFields::new(job, Some(namespace)))
 }
 
 impl JobBackend for PostgresJobBackend {
@@ -94,11 +89,10 @@ impl JobBackend for PostgresJobBackend {
         Some(Duration::from_millis(500))
     }
 
-    fn enqueue(&self, job: &NewJob, timeout: Duration) -> Reply<EnqueueReply> {
-        read(self.change(Request::enqueue(job), timeout), |reply| match reply {
-            Value::Null => Some(EnqueueReply::Stored),
-            Value::String(id) => id.parse().ok().map(EnqueueReply::Coalesced),
-            count => count.as_u64().map(EnqueueReply::Full),
+    fn enqueue(&self, batch: &[NewJob], timeout: Duration) -> Reply<EnqueueReply> {
+        read(self.change(Request::enqueue(batch), timeout), |reply| match reply {
+            Value::Number(count) => count.as_u64().map(EnqueueReply::Full),
+            ids => json::decode(ids).map(|coalesced| EnqueueReply::Stored { coalesced }),
         })
     }
 

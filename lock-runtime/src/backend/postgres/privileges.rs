@@ -38,7 +38,7 @@ const MISSING_ON_TABLES: &str = "SELECT missing FROM pg_namespace n, LATERAL (
 
 /// The same for routines. The CASE keeps it from checking every routine of the database.
 const MISSING_ON_ROUTINES: &str = "SELECT 'EXECUTE on distributed_lock.' || proname FROM pg_proc p
-    WHERE CASE WHEN pronamespace = to_regnamespace('distributed_lock') AND proname NOT IN ('tie', 'enqueue')
+    WHERE CASE WHEN pronamespace = to_regnamespace('distributed_lock') AND proname NOT IN ('tie', 'enqueue', 'enqueue_all')
         THEN NOT has_function_privilege(p.oid, 'EXECUTE') END";
 
 /// Selects the parts of the catalog that a lock needs and an administrator has hidden.

@@ -44,7 +44,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 36,
+    version: 37,
     sql: SCHEMA,
 };
 

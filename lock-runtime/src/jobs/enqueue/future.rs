@@ -10,8 +10,9 @@ use crate::backend::BoxFuture;
 use crate::error::LockError;
 use crate::jobs::id::JobId;
 
-/// The future of [`Queue::enqueue`](crate::jobs::Queue::enqueue) and `TiedTransaction::enqueue`. It
-/// stores a job, and returns its [`JobId`].
+/// The future of [`Queue::enqueue`](crate::jobs::Queue::enqueue) and `TiedTransaction::enqueue`,
+/// which stores a job and returns its [`JobId`]. That of `enqueue_all` returns a `Vec` of them, and
+/// its time applies to each job.
 ///
 /// With [`delay`](Self::delay) or [`at`](Self::at), the job is
 /// [`Scheduled`](crate::jobs::JobState::Scheduled) until it is due by the server's clock. It then
@@ -36,20 +37,20 @@ use crate::jobs::id::JobId;
 /// }
 /// ```
 #[must_use = "the job is not enqueued until you `.await` this"]
-pub struct Enqueue<'a, E = LockError> {
+pub struct Enqueue<'a, E = LockError, T = JobId> {
     due: Option<Due>,
     /// The first poll takes this, and replaces `request` with its result.
-    start: Option<Start<'a, E>>,
-    request: Request<'a, E>,
+    start: Option<Start<'a, E, T>>,
+    request: Request<'a, E, T>,
 }
 
-type Request<'a, E> = BoxFuture<'a, Result<JobId, E>>;
-type Start<'a, E> = Box<dyn FnOnce(Option<Due>) -> Request<'a, E> + Send + 'a>;
+type Request<'a, E, T> = BoxFuture<'a, Result<T, E>>;
+type Start<'a, E, T> = Box<dyn FnOnce(Option<Due>) -> Request<'a, E, T> + Send + 'a>;
 
-impl<'a, E: 'a> Enqueue<'a, E> {
+impl<'a, E: 'a, T: 'a> Enqueue<'a, E, T> {
     pub(crate) fn new<F>(start: impl FnOnce(Option<Due>) -> F + Send + 'a) -> Self
     where
-        F: Future<Output = Result<JobId, E>> + Send + 'a,
+        F: Future<Output = Result<T, E>> + Send + 'a,
     {
         Self {
             due: None,
@@ -91,8 +92,8 @@ impl<'a, E: 'a> Enqueue<'a, E> {
     }
 }
 
-impl<E> Future for Enqueue<'_, E> {
-    type Output = Result<JobId, E>;
+impl<E, T> Future for Enqueue<'_, E, T> {
+    type Output = Result<T, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(start) = self.start.take() {
@@ -102,7 +103,7 @@ impl<E> Future for Enqueue<'_, E> {
     }
 }
 
-impl<E> fmt::Debug for Enqueue<'_, E> {
+impl<E, T> fmt::Debug for Enqueue<'_, E, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Enqueue")
             .field("due", &self.due)

@@ -1,5 +1,6 @@
 //! Turns a call into a job, and stores it.
 
+mod batches;
 pub(super) mod captured_call;
 mod due;
 pub(super) mod future;

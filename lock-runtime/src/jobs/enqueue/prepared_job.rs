@@ -1,13 +1,14 @@
 //! `PreparedJob`: a job that is enqueued inside the user's PostgreSQL transaction.
 
 use std::fmt;
+use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 use super::captured_call::capture;
 use super::due::Due;
 use super::request::new_job;
 use crate::backend::jobs::NewJob;
-use crate::backend::postgres::{jobs, json};
+use crate::backend::postgres::jobs::prepared_value;
 use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::hold::nesting::current;
@@ -27,8 +28,8 @@ use crate::manager::LockManager;
 pub struct PreparedJob {
     key: Key,
     job: NewJob,
-    /// `job`, encoded.
-    value: String,
+    /// `job`, encoded on first use, so that a long list holds its arguments only once.
+    value: OnceLock<String>,
     /// True if the function has the option `manager`.
     #[cfg_attr(
         not(feature = "__sqlx"),
@@ -41,6 +42,20 @@ impl PreparedJob {
     /// The statement that enqueues the job. Bind [`value`](Self::value) to `$1`, as `text`. It
     /// returns no rows.
     pub const SQL: &str = "CALL distributed_lock.enqueue($1)";
+
+    /// The statement that enqueues several jobs, in their order. Bind their [`value`](Self::value)s
+    /// to `$1`, as one `text[]`. It returns no rows.
+    ///
+    /// ```
+    /// use lock_runtime::jobs::PreparedJob;
+    ///
+    /// # async fn example(transaction: tokio_postgres::Transaction<'_>, jobs: Vec<PreparedJob>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let values: Vec<&str> = jobs.iter().map(PreparedJob::value).collect();
+    /// transaction.execute(PreparedJob::SQL_ALL, &[&values]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub const SQL_ALL: &str = "CALL distributed_lock.enqueue_all($1::text[])";
 
     /// Prepares a job from the future of an annotated function: `PreparedJob::new(send_mail(id))`,
     /// without `.await`. The function's body does not run, and no request is sent.
@@ -96,7 +111,7 @@ impl PreparedJob {
         context.capabilities.require_transactions(&call.key)?;
         let (key, job) = new_job(context, call)?;
         Ok(Self {
-            value: encode(&key, &job),
+            value: OnceLock::new(),
             key,
             job,
             names_manager: named.is_some(),
@@ -131,7 +146,7 @@ impl PreparedJob {
 
     fn due(mut self, due: Due) -> Self {
         self.job.due = due.into();
-        self.value = encode(&self.key, &self.job);
+        self.value = OnceLock::new();
         self
     }
 
@@ -156,7 +171,8 @@ impl PreparedJob {
     /// Returns the encoded job, to bind to `$1` in [`PreparedJob::SQL`].
     #[must_use]
     pub fn value(&self) -> &str {
-        &self.value
+        self.value
+            .get_or_init(|| prepared_value(self.key.namespace(), &self.job))
     }
 
     /// Returns the ID for looking up the job in the [`Queue`](crate::jobs::Queue) after the
@@ -173,8 +189,12 @@ fn queue_of(lease: &Lease) -> &ManagerContext {
     &lease.on_postgres().next().unwrap_or(lease).inner().context
 }
 
-fn encode(key: &Key, job: &NewJob) -> String {
-    json::encode(&jobs::enqueue_request(key.namespace(), job))
+/// Returns each batch of `jobs` as the text of an array for [`PreparedJob::SQL_ALL`].
+#[cfg(feature = "__sqlx")]
+pub(crate) fn array_literals(jobs: Vec<PreparedJob>) -> impl Iterator<Item = String> {
+    let quoted = |job: PreparedJob| format!("\"{}\"", job.value().replace('\\', "\\\\").replace('"', "\\\""));
+    let batches = super::batches::batches(jobs, |prepared| prepared.job.payload.len());
+    batches.map(move |batch| format!("{{{}}}", Vec::from_iter(batch.into_iter().map(quoted)).join(",")))
 }
 
 // `Debug` is implemented by hand to omit the arguments, which may be secret.
@@ -186,7 +206,7 @@ impl fmt::Debug for PreparedJob {
     }
 }
 
-/// What `TiedTransaction::enqueue` accepts: the future of a function with
+/// What `TiedTransaction::enqueue` and `enqueue_all` accept: the future of a function with
 /// `on_conflict = "queue"`, or a [`PreparedJob`]. This trait is sealed.
 pub trait IntoJob: Sealed {
     #[doc(hidden)]

@@ -1,18 +1,22 @@
-//! Enqueues a job: on request, when a call finds its lock held, or when earlier jobs are waiting
+//! Enqueues jobs: on request, when a call finds its lock held, or when earlier jobs are waiting
 //! for its key.
 
 use std::collections::HashMap;
+use std::iter::repeat_n;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::join_all;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
+use super::batches::batches;
 use super::captured_call::CapturedCall;
 use super::due::Due;
-use crate::backend::Applied;
 use crate::backend::jobs::{DueTime, EnqueueReply, NewJob};
+use crate::backend::{Applied, BackendResult};
 use crate::context::ManagerContext;
 use crate::context::warnings::Warning;
 use crate::error::LockError;
@@ -20,6 +24,7 @@ use crate::hold::nesting;
 use crate::jobs::client::JobClient;
 use crate::jobs::declare::arguments::Stored;
 use crate::jobs::declare::payload::Payload;
+use crate::jobs::declare::registry::Function;
 use crate::jobs::id::JobId;
 use crate::jobs::operation::Operation;
 use crate::key::Key;
@@ -61,49 +66,120 @@ pub(crate) async fn after_conflict(call: Result<CapturedCall, LockError>) -> Res
     }
 }
 
-/// Enqueues a job, and returns its ID once the backend has confirmed it.
-///
-/// The ID is generated before the first request, so that a retry does not enqueue the job
-/// twice. If this future is dropped or the request times out, a background request withdraws the
-/// job. With `coalesce` it stays, because other calls may already rely on it.
 pub(crate) async fn enqueue(manager: &LockManager, call: CapturedCall, due: Option<Due>) -> Result<JobId, LockError> {
     let client = JobClient::new(manager, Some(&call.key))?;
-    let function = call.function;
-    let (key, mut job) = new_job(&client.context, call)?;
-    if let Some(due) = due {
-        due.check(&key, &job)?;
-        job.due = due.into();
-    }
+    let job = CheckedJob::new(&client.context, call, due)?;
+    let operation = Operation::begin(client.clone(), Some(&job.origin.key))?;
+    let ids = enqueue_batch(&client, operation, vec![job]).await?;
+    Ok(ids[0])
+}
+
+/// Checks all calls, and then sends one batch after the other.
+pub(crate) async fn enqueue_all(
+    manager: &LockManager,
+    calls: Vec<CapturedCall>,
+    due: Option<Due>,
+) -> Result<Vec<JobId>, LockError> {
+    let Some(key) = calls.first().map(|call| call.key.clone()) else {
+        return Ok(Vec::new());
+    };
+    let client = JobClient::new(manager, Some(&key))?;
+    let jobs = calls
+        .into_iter()
+        .map(|call| CheckedJob::new(&client.context, call, due));
+    let jobs = jobs.collect::<Result<Vec<_>, _>>()?;
+    // One operation for all batches, because `ShutDown` must mean that nothing was changed.
     let operation = Operation::begin(client.clone(), Some(&key))?;
-    let job_id = JobId(job.id);
-    let mut pending = PendingEnqueue {
-        client: &client,
-        job_id,
-        key: key.clone(),
-        function: function.path,
-        must_withdraw: job.digest.is_none(),
+    let mut ids = Vec::with_capacity(jobs.len());
+    let batches: Vec<_> = batches(jobs, |checked| checked.job.payload.len()).collect();
+    // The last batch gets the original, so that a shutdown does not wait for the caller's next
+    // poll.
+    for (operation, batch) in repeat_n(operation, batches.len()).zip(batches) {
+        let stored = enqueue_batch(&client, operation, batch).await;
+        ids.extend(stored.map_err(|error| error.after_enqueued(ids.len()))?);
+    }
+    Ok(ids)
+}
+
+/// Returns the IDs of a batch's jobs, once the backend has confirmed it. It has at least one.
+///
+/// The IDs are generated before the first request, so that a retry does not enqueue the jobs
+/// twice. If this future is dropped or the request times out, a background request withdraws the
+/// jobs. Those with `coalesce` stay, because other calls may already rely on them.
+async fn enqueue_batch(
+    client: &JobClient,
+    operation: Operation,
+    batch: Vec<CheckedJob>,
+) -> Result<Vec<JobId>, LockError> {
+    let (jobs, origins): (Vec<_>, Vec<_>) = batch.into_iter().map(|checked| (checked.job, checked.origin)).unzip();
+    let mut pending = PendingBatch {
+        client,
+        origins: &origins,
+        must_withdraw: true,
     };
     let copies = Arc::new(AtomicU32::new(0));
     let sent = Arc::clone(&copies);
     let request = operation.request_within(client.call_timeout(), move |store, timeout| {
         sent.fetch_add(1, Ordering::Relaxed);
-        store.enqueue(&job, timeout)
+        store.enqueue(&jobs, timeout)
     });
     let reply = request.await;
-    // A request that has failed may still store the job, even if its retry is refused.
-    pending.must_withdraw &= match &reply {
-        Ok(EnqueueReply::Stored | EnqueueReply::Coalesced(_)) => false,
+    // A request that has failed may still store the jobs, even if its retry is refused.
+    pending.must_withdraw = match &reply {
+        Ok(EnqueueReply::Stored { .. }) => false,
         Ok(EnqueueReply::Full(_)) => copies.load(Ordering::Relaxed) > 1,
         Err(failure) => failure.applied != Applied::No || copies.load(Ordering::Relaxed) > 1,
     };
-    match reply {
-        Ok(EnqueueReply::Stored) => {
-            log_stored(&key, manager.0.context.redact_keys, function.path, job_id);
-            Ok(job_id)
+    let first_key = || origins[0].key.clone();
+    let coalesced = match reply {
+        Ok(EnqueueReply::Stored { coalesced }) => coalesced,
+        Ok(EnqueueReply::Full(stored)) => {
+            return Err(LockError::QueueFull {
+                key: first_key(),
+                stored,
+                enqueued: 0,
+            });
         }
-        Ok(EnqueueReply::Coalesced(id)) => Ok(JobId(id)),
-        Ok(EnqueueReply::Full(stored)) => Err(LockError::QueueFull { key, stored }),
-        Err(failure) => Err(client.error(Some(key), failure)),
+        Err(failure) => return Err(client.error(Some(first_key()), failure)),
+    };
+    let id_of = |origin: &Origin| match coalesced.get(&origin.id.0) {
+        Some(shared) => JobId(*shared),
+        None => {
+            log_stored(&client.context, origin);
+            origin.id
+        }
+    };
+    Ok(origins.iter().map(id_of).collect())
+}
+
+/// A call that can be stored.
+struct CheckedJob {
+    job: NewJob,
+    origin: Origin,
+}
+
+/// What the caller keeps of a job while its request is on its way.
+#[derive(Clone)]
+struct Origin {
+    id: JobId,
+    key: Key,
+    function: &'static Function,
+}
+
+impl CheckedJob {
+    fn new(context: &ManagerContext, call: CapturedCall, due: Option<Due>) -> Result<Self, LockError> {
+        let function = call.function;
+        let (key, mut job) = new_job(context, call)?;
+        if let Some(due) = due {
+            due.check(&key, &job)?;
+            job.due = due.into();
+        }
+        let origin = Origin {
+            id: JobId(job.id),
+            key,
+            function,
+        };
+        Ok(Self { job, origin })
     }
 }
 
@@ -149,45 +225,52 @@ pub(crate) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(K
     Ok((key, job))
 }
 
-/// Withdraws the job if this guard is dropped before the backend has replied.
-struct PendingEnqueue<'a> {
+/// Withdraws the jobs if this guard is dropped before the backend has replied.
+struct PendingBatch<'a> {
     client: &'a JobClient,
-    job_id: JobId,
-    key: Key,
-    function: &'static str,
+    origins: &'a [Origin],
     must_withdraw: bool,
 }
 
-impl Drop for PendingEnqueue<'_> {
+impl Drop for PendingBatch<'_> {
     fn drop(&mut self) {
         if !self.must_withdraw {
             return;
         }
-        let JobId(id) = self.job_id;
+        // From the end, so that no job starts because the one before it has been withdrawn.
+        let withdrawn = self.origins.iter().rev().filter(|origin| !origin.function.coalesces);
+        let withdrawn: Vec<_> = withdrawn.cloned().collect();
+        if withdrawn.is_empty() {
+            return;
+        }
+        let ids: Vec<_> = withdrawn.iter().map(|origin| origin.id.0).collect();
         let context = Arc::clone(&self.client.context);
-        let key = self.key.clone();
-        let function = self.function;
         self.client.request_in_background(
             &TaskTracker::new(),
             WITHDRAWAL_RETRY,
-            move |store, timeout| store.withdraw(id, timeout),
-            move |withdrawn| {
-                if let Err(failure) = withdrawn {
-                    log_not_withdrawn(&context, &key, function, JobId(id), &failure.reason);
+            move |store, timeout| {
+                let replies = join_all(ids.iter().map(|id| store.withdraw(*id, timeout)));
+                Box::pin(replies.map(|replies| replies.into_iter().collect::<BackendResult<()>>()))
+            },
+            move |reply| {
+                if let Err(failure) = reply {
+                    for origin in &withdrawn {
+                        log_not_withdrawn(&context, origin, &failure.reason);
+                    }
                 }
             },
         );
     }
 }
 
-fn log_stored(key: &Key, redact: bool, function: &str, job_id: JobId) {
-    debug!(key = %shown(key, redact), function, %job_id, "job enqueued");
+fn log_stored(context: &ManagerContext, Origin { id, key, function }: &Origin) {
+    debug!(key = %shown(key, context.redact_keys), function = function.path, job_id = %id, "job enqueued");
 }
 
-fn log_not_withdrawn(context: &ManagerContext, key: &Key, function: &str, job_id: JobId, reason: &str) {
+fn log_not_withdrawn(context: &ManagerContext, Origin { id, key, function }: &Origin, reason: &str) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) {
         let key = shown(key, context.redact_keys);
-        warn!(function, %job_id, %key, reason, suppressed, "could not remove a job from the queue after a failed or \
-            cancelled enqueue; the job may still run");
+        warn!(function = function.path, job_id = %id, %key, reason, suppressed, "could not remove a job from the queue \
+            after a failed or cancelled enqueue; the job may still run");
     }
 }

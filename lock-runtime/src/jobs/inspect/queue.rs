@@ -16,9 +16,9 @@ use crate::error::{LockError, Private, Reentry};
 use crate::hold::{nesting, refusals};
 use crate::jobs::client::{JobClient, StoreRequest};
 use crate::jobs::declare::return_type::Queued;
-use crate::jobs::enqueue::captured_call::capture;
+use crate::jobs::enqueue::captured_call::{CapturedCall, capture};
 use crate::jobs::enqueue::future::Enqueue;
-use crate::jobs::enqueue::request::enqueue;
+use crate::jobs::enqueue::request::{enqueue, enqueue_all};
 use crate::jobs::failure_reason::FailureReason;
 use crate::jobs::id::JobId;
 use crate::jobs::operation::Operation;
@@ -129,20 +129,69 @@ impl Queue {
     /// calls may have been coalesced with it.
     pub fn enqueue<T: Queued, E>(&self, call: impl Future<Output = Result<T, E>>) -> Enqueue<'static> {
         let manager = self.manager.clone();
-        let call = capture("enqueue", call);
-        Enqueue::new(|due| async move {
-            let mut call = call?;
-            manager.0.context.add_namespace(&mut call.key)?;
-            if call
-                .manager
-                .as_ref()
-                .is_some_and(|own| !Arc::ptr_eq(&own.0, &manager.0))
-            {
-                let reason = "the function's `manager` is not the manager of this queue; use that manager's `queue()`";
-                return Err(LockError::invalid_option(Some(&call.key), "manager", reason));
-            }
-            enqueue(&manager, call, due).await
-        })
+        let call = self.capture("enqueue", call);
+        Enqueue::new(|due| async move { enqueue(&manager, call?, due).await })
+    }
+
+    /// Enqueues many calls, as [`enqueue`](Self::enqueue) would one after the other, but with few
+    /// requests. Returns their IDs in the same order. [`delay`](Enqueue::delay) and
+    /// [`at`](Enqueue::at) apply to all. An empty list sends nothing.
+    ///
+    /// The jobs are sent in *batches* of up to 1,000 jobs and 1 MiB. Each batch is stored whole or
+    /// not at all. To store a longer list in that way, use `TiedTransaction::enqueue_all`.
+    ///
+    /// ```
+    /// use lock_runtime::{LockError, distributed_lock};
+    ///
+    /// #[distributed_lock(key = "mail:<subscriber>", on_conflict = "queue")]
+    /// async fn send_mail(issue: u32, subscriber: u64) -> Result<(), LockError> {
+    ///     Ok(())
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), LockError> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let ids = locks.queue().enqueue_all((0..5_000).map(|to| send_mail(7, to))).await?;
+    /// assert_eq!(ids.len(), 5_000);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [`enqueue`](Self::enqueue). If any call is wrong, nothing is stored. After
+    /// [`LockError::QueueFull`] or [`LockError::Unavailable`], the earlier batches stay, and the
+    /// error's text says how many jobs they have, if any. A batch needs room for all of its jobs
+    /// that are not coalesced.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the batches that the server has confirmed stay. The one on its way
+    /// is withdrawn as the job of `enqueue` is, and the others are not sent.
+    pub fn enqueue_all<T: Queued, E>(
+        &self,
+        calls: impl IntoIterator<Item = impl Future<Output = Result<T, E>>>,
+    ) -> Enqueue<'static, LockError, Vec<JobId>> {
+        let manager = self.manager.clone();
+        let calls: Result<Vec<_>, _> = calls
+            .into_iter()
+            .map(|call| self.capture("enqueue_all", call))
+            .collect();
+        Enqueue::new(|due| async move { enqueue_all(&manager, calls?, due).await })
+    }
+
+    fn capture(&self, method: &'static str, call: impl Future) -> Result<CapturedCall, LockError> {
+        let mut call = capture(method, call)?;
+        self.manager.0.context.add_namespace(&mut call.key)?;
+        if call
+            .manager
+            .as_ref()
+            .is_some_and(|own| !Arc::ptr_eq(&own.0, &self.manager.0))
+        {
+            let reason = "the function's `manager` is not the manager of this queue; use that manager's `queue()`";
+            return Err(LockError::invalid_option(Some(&call.key), "manager", reason));
+        }
+        Ok(call)
     }
 
     /// Returns the number of jobs in each state.

@@ -18,7 +18,7 @@ use crate::backend::postgres::SCHEMA_ADVICE;
 use crate::error::LockError;
 use crate::hold::commits::CommitOwners;
 #[cfg(feature = "queue")]
-use crate::jobs::{Enqueue, IntoJob, PreparedJob};
+use crate::jobs::{Enqueue, IntoJob, JobId, PreparedJob, array_literals};
 use crate::transaction::tie::Tie;
 
 /// The SQLSTATE codes for a missing schema and a missing function.
@@ -187,6 +187,48 @@ impl TiedTransaction {
                 .map_err(ours)?;
             execute(&mut self.transaction, bind(PreparedJob::SQL, job.value())).await?;
             Ok(job.id())
+        })
+    }
+
+    /// Enqueues any number of jobs, as [`enqueue`](Self::enqueue) would one after the other, but
+    /// with one round trip for up to 1,000 jobs and 1 MiB. Returns their IDs in the same order.
+    /// [`delay`](Enqueue::delay) and [`at`](Enqueue::at) apply to all.
+    ///
+    /// ```
+    /// use lock_runtime::{LockError, distributed_lock};
+    ///
+    /// # async fn example(mut tx: lock_runtime::postgres::TiedTransaction, subscribers: Vec<i64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// #[distributed_lock(key = "mail:<subscriber>", on_conflict = "queue")]
+    /// async fn send_mail(issue: i64, subscriber: i64) -> Result<(), LockError> {
+    ///     Ok(())
+    /// }
+    ///
+    /// tx.enqueue_all(subscribers.iter().map(|to| send_mail(7, *to))).await?;
+    /// tx.commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [`enqueue`](Self::enqueue). If any job is wrong, nothing is sent.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the transaction may have the first part of the list. Drop it too.
+    #[cfg(feature = "queue")]
+    pub fn enqueue_all(&mut self, jobs: impl IntoIterator<Item = impl IntoJob>) -> Enqueue<'_, Error, Vec<JobId>> {
+        let jobs: Result<Vec<_>, _> = jobs.into_iter().map(|job| job.into_job(&self.tie.lease)).collect();
+        Enqueue::new(move |due| async move {
+            let check = |job: PreparedJob| job.for_transaction(&self.tie.lease, due);
+            let jobs: Vec<_> = jobs
+                .and_then(|jobs| jobs.into_iter().map(check).collect())
+                .map_err(ours)?;
+            let ids = jobs.iter().map(PreparedJob::id).collect();
+            for batch in array_literals(jobs) {
+                execute(&mut self.transaction, bind(PreparedJob::SQL_ALL, &batch)).await?;
+            }
+            Ok(ids)
         })
     }
 

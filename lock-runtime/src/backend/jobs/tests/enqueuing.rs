@@ -24,7 +24,7 @@ pub(in crate::backend) async fn leased_job_equals_enqueued_job(fixture: StoreFix
 pub(in crate::backend) async fn repeated_enqueue_stores_job_once(fixture: StoreFixture) {
     let new = call("a");
     for _ in 0..3 {
-        assert_eq!(fixture.store(&new).await, EnqueueReply::Stored);
+        assert_eq!(fixture.store(&new).await, Enqueued::Stored);
     }
     assert_eq!(fixture.counts().await, [1, 0, 0, 0]);
     assert_eq!(fixture.lease_due(5).await.len(), 1);
@@ -34,7 +34,7 @@ pub(in crate::backend) async fn repeated_enqueue_leaves_leased_job_unchanged(fix
     let new = call("a");
     fixture.store(&new).await;
     let job = fixture.lease_one().await;
-    assert_eq!(fixture.store(&new).await, EnqueueReply::Stored);
+    assert_eq!(fixture.store(&new).await, Enqueued::Stored);
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
     assert_eq!(fixture.settle(&job, JobResult::Done).await, SettleReply::Settled);
 }
@@ -47,7 +47,7 @@ pub(in crate::backend) async fn repeated_enqueue_does_not_revive_ended_job(fixtu
     fixture.store(&cancelled).await;
     fixture.store.cancel(cancelled.id, TIMEOUT).await.unwrap();
     for ended in [done, cancelled] {
-        assert_eq!(fixture.store(&ended).await, EnqueueReply::Stored);
+        assert_eq!(fixture.store(&ended).await, Enqueued::Stored);
     }
     assert_eq!(fixture.counts().await, [0; 4]);
     assert_eq!(fixture.lease_due(5).await, []);
@@ -58,9 +58,9 @@ pub(in crate::backend) async fn full_queue_reports_its_length(fixture: StoreFixt
         limit: 2,
         ..call(group)
     };
-    assert_eq!(fixture.store(&new("a")).await, EnqueueReply::Stored);
-    assert_eq!(fixture.store(&new("b")).await, EnqueueReply::Stored);
-    assert_eq!(fixture.store(&new("c")).await, EnqueueReply::Full(2));
+    assert_eq!(fixture.store(&new("a")).await, Enqueued::Stored);
+    assert_eq!(fixture.store(&new("b")).await, Enqueued::Stored);
+    assert_eq!(fixture.store(&new("c")).await, Enqueued::Full(2));
     assert_eq!(fixture.counts().await, [2, 0, 0, 0]);
 }
 
@@ -69,32 +69,29 @@ pub(in crate::backend) async fn limit_counts_running_jobs_but_not_dead_letters(f
         limit: 1,
         ..call(group)
     };
-    assert_eq!(fixture.store(&new("a")).await, EnqueueReply::Stored);
+    assert_eq!(fixture.store(&new("a")).await, Enqueued::Stored);
     let job = fixture.lease_one().await;
-    assert_eq!(fixture.store(&new("b")).await, EnqueueReply::Full(1));
+    assert_eq!(fixture.store(&new("b")).await, Enqueued::Full(1));
     fixture.settle(&job, dead("failed", "no luck")).await;
-    assert_eq!(fixture.store(&new("b")).await, EnqueueReply::Stored);
+    assert_eq!(fixture.store(&new("b")).await, Enqueued::Stored);
 }
 
 pub(in crate::backend) async fn repeated_enqueue_succeeds_when_queue_is_full(fixture: StoreFixture) {
     let new = NewJob { limit: 1, ..call("a") };
-    assert_eq!(fixture.store(&new).await, EnqueueReply::Stored);
-    assert_eq!(fixture.store(&new).await, EnqueueReply::Stored);
+    assert_eq!(fixture.store(&new).await, Enqueued::Stored);
+    assert_eq!(fixture.store(&new).await, Enqueued::Stored);
 }
 
 pub(in crate::backend) async fn namespaces_have_separate_jobs(fixture: StoreFixture) {
     for namespace in ["", "shop", "shop:a", "{shop:}", "shop:}", "%7Bshop:%7D", "Shop:"] {
         let other = fixture.other(namespace);
-        assert_eq!(
-            other.enqueue(&call(namespace), TIMEOUT).await.unwrap(),
-            EnqueueReply::Stored
-        );
+        other.enqueue(&[call(namespace)], TIMEOUT).await.unwrap();
         assert_eq!(other.count(TIMEOUT).await.unwrap().counts.due, 1, "{namespace:?}");
         assert_ne!(other.channel(), fixture.store.channel(), "{namespace:?}");
     }
     assert_eq!(fixture.counts().await, [0; 4]);
     let same = fixture.other("shop:");
-    same.enqueue(&call("a"), TIMEOUT).await.unwrap();
+    same.enqueue(&[call("a")], TIMEOUT).await.unwrap();
     assert_eq!(fixture.counts().await, [1, 0, 0, 0]);
 }
 
@@ -118,7 +115,7 @@ pub(in crate::backend) async fn late_enqueue_does_not_revive_withdrawn_job(fixtu
     let late = call("a");
     fixture.store.withdraw(late.id, TIMEOUT).await.unwrap();
     fixture.store.withdraw(late.id, TIMEOUT).await.unwrap();
-    assert_eq!(fixture.store(&late).await, EnqueueReply::Stored);
+    assert_eq!(fixture.store(&late).await, Enqueued::Stored);
     assert_eq!(fixture.counts().await, [0; 4]);
     assert_eq!(fixture.find(late.id).await, FindReply::Cancelled);
 }

@@ -4,6 +4,7 @@
 //! async function that returns a new [`StoreFixture`] for each test.
 
 pub(in crate::backend) mod administration;
+pub(in crate::backend) mod batches;
 pub(in crate::backend) mod enqueuing;
 pub(in crate::backend) mod leasing;
 pub(in crate::backend) mod listing;
@@ -35,6 +36,14 @@ const LONG: Duration = Duration::from_secs(3_600);
 /// A lease or delay that is short enough for a test to wait out.
 const SHORT: Duration = Duration::from_millis(30);
 
+/// The reply to a batch of one.
+#[derive(Debug, PartialEq, Eq)]
+enum Enqueued {
+    Stored,
+    Coalesced(Uuid),
+    Full(u64),
+}
+
 /// An empty store, and its backend.
 pub(in crate::backend) struct StoreFixture {
     backend: Arc<dyn Backend>,
@@ -60,8 +69,14 @@ impl StoreFixture {
         jobs(Arc::clone(&self.backend), namespace)
     }
 
-    async fn store(&self, call: &NewJob) -> EnqueueReply {
-        self.store.enqueue(call, TIMEOUT).await.unwrap()
+    async fn store(&self, call: &NewJob) -> Enqueued {
+        match self.store.enqueue(std::slice::from_ref(call), TIMEOUT).await.unwrap() {
+            EnqueueReply::Stored { coalesced } => coalesced
+                .get(&call.id)
+                .copied()
+                .map_or(Enqueued::Stored, Enqueued::Coalesced),
+            EnqueueReply::Full(count) => Enqueued::Full(count),
+        }
     }
 
     /// Enqueues a job that is due immediately.
@@ -87,7 +102,7 @@ impl StoreFixture {
     }
 
     async fn stored(&self, call: NewJob) -> Uuid {
-        assert_eq!(self.store(&call).await, EnqueueReply::Stored);
+        assert_eq!(self.store(&call).await, Enqueued::Stored);
         call.id
     }
 
@@ -303,6 +318,14 @@ macro_rules! conformance {
                 megabyte_payload_is_stored
                 late_enqueue_does_not_revive_withdrawn_job
                 job_is_withdrawn_unless_running;
+            batches: jobs_of_group_keep_their_order_within_and_across_batches
+                only_first_job_of_each_group_is_leased
+                job_is_coalesced_with_the_one_before_it_in_its_group
+                scheduled_jobs_keep_their_order
+                batch_overtakes_no_overdue_job
+                batch_needs_room_for_all_jobs_that_are_not_coalesced
+                batch_that_is_sent_twice_is_stored_once
+                batch_without_reply_is_ignored_once_its_withdrawal_has_begun;
             order: jobs_of_group_run_in_enqueue_order
                 only_first_job_of_group_is_leased
                 different_groups_run_concurrently
@@ -389,6 +412,7 @@ macro_rules! conformance {
                 cancellation_notifies_workers_of_next_job
                 retry_notifies_workers
                 retry_of_all_dead_letters_wakes_a_worker_for_each
+                batch_wakes_a_worker_for_each_group
                 success_notifies_waiters
                 dead_letter_notifies_waiters
                 cancellation_notifies_waiters

@@ -76,6 +76,15 @@ pub(in crate::backend) async fn retry_of_all_dead_letters_wakes_a_worker_for_eac
     for group in ["a", "b", "c"] {
         fixture.dead(group).await;
     }
+    let retry = async { assert_eq!(fixture.sweep(10, DeadJobAction::Retry).await, 3) };
+    expect_three_workers_woken(&fixture, retry).await;
+}
+
+pub(in crate::backend) async fn batch_wakes_a_worker_for_each_group(fixture: StoreFixture) {
+    expect_three_workers_woken(&fixture, fixture.stored_all(&["a", "b", "c"].map(call))).await;
+}
+
+async fn expect_three_workers_woken(fixture: &StoreFixture, change: impl Future) {
     let mut workers = Vec::new();
     for _ in 0..3 {
         let poll = LeaseJobsRequest {
@@ -86,7 +95,7 @@ pub(in crate::backend) async fn retry_of_all_dead_letters_wakes_a_worker_for_eac
         workers.push((own, fixture.subscribe_jobs().await));
         fixture.lease(&poll).await;
     }
-    assert_eq!(fixture.sweep(10, DeadJobAction::Retry).await, 3);
+    change.await;
     for (own, all) in workers {
         tokio::select! {
             () = expect_message(own) => {}

@@ -37,7 +37,7 @@ pub(in crate::backend) async fn scheduled_job_is_in_no_group_but_counts(fixture:
     );
     assert_eq!(
         fixture.store(&NewJob { limit: 2, ..call("b") }).await,
-        EnqueueReply::Full(2)
+        Enqueued::Full(2)
     );
 
     let first = fixture.stored(NewJob { limit: 3, ..call("a") }).await;
@@ -107,7 +107,7 @@ pub(in crate::backend) async fn overdue_job_is_part_of_its_group_before_any_poll
     assert!(fixture.store.has_unfinished("b", TIMEOUT).await.unwrap());
     assert!(!fixture.store.has_unfinished("c", TIMEOUT).await.unwrap());
     let last = fixture.stored(equal()).await;
-    assert_eq!(fixture.store(&equal()).await, EnqueueReply::Coalesced(last));
+    assert_eq!(fixture.store(&equal()).await, Enqueued::Coalesced(last));
 
     let behind = fixture.due("b").await;
     fixture.store.cancel(overdue, TIMEOUT).await.unwrap();

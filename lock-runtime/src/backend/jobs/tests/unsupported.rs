@@ -160,7 +160,7 @@ pub(in crate::backend) async fn unsupported_jobs_count_toward_limit(fixture: Sto
     let count = fixture.count().await.counts;
     assert_eq!((count.unsupported, count.due, count.running), (2, 0, 0));
     let full = NewJob { limit: 2, ..call("c") };
-    assert_eq!(fixture.store(&full).await, EnqueueReply::Full(2));
+    assert_eq!(fixture.store(&full).await, Enqueued::Full(2));
 }
 
 pub(in crate::backend) async fn absent_worker_is_forgotten_when_job_may_wait_no_longer(fixture: StoreFixture) {

@@ -92,8 +92,8 @@ impl JobBackend for MemoryJobBackend {
         None
     }
 
-    fn enqueue(&self, job: &NewJob, _timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
-        self.step(|table, now| table.enqueue(job, Clock::for_caller(), now))
+    fn enqueue(&self, batch: &[NewJob], _timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
+        self.step(|table, now| table.enqueue(batch, Clock::for_caller(), now))
     }
 
     fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {

@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
-use crate::backend::jobs::{Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
+use crate::backend::jobs::{
+    Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob, representative,
+};
 use crate::background::clock::Clock;
 use crate::duration::millis;
 
@@ -129,20 +131,47 @@ impl JobTable {
         self.jobs.get(&id).map(|job| &job.phase)
     }
 
-    pub(super) fn enqueue(&mut self, new: &NewJob, clock: Clock, now: u64) -> EnqueueReply {
-        if self.jobs.contains_key(&new.id) || self.ended.contains_key(&new.id) {
-            return EnqueueReply::Stored;
-        }
-        if new.digest.is_some()
-            && let Some(last) = self.groups.get(&new.group).and_then(|group| group.values().last())
-            && self.jobs.get(last).is_some_and(|last| last.digest == new.digest)
-        {
-            return EnqueueReply::Coalesced(*last);
-        }
+    pub(super) fn enqueue(&mut self, batch: &[NewJob], clock: Clock, now: u64) -> EnqueueReply {
+        let is_known = |job: &&NewJob| self.jobs.contains_key(&job.id) || self.ended.contains_key(&job.id);
+        let Some(NewJob { limit, .. }) = representative(batch).filter(|job| !is_known(job)) else {
+            return EnqueueReply::Stored {
+                coalesced: HashMap::new(),
+            };
+        };
+        let coalesced = self.coalesce(batch);
         let alive = (self.jobs.len() - self.dead.len()) as u64;
-        if alive >= new.limit {
+        let added = (batch.len() - coalesced.len()) as u64;
+        if added > 0 && alive + added > *limit {
             return EnqueueReply::Full(alive);
         }
+        for job in batch.iter().filter(|job| !coalesced.contains_key(&job.id)) {
+            self.add(job, clock, now);
+        }
+        EnqueueReply::Stored { coalesced }
+    }
+
+    /// Returns the jobs that equal the one before them in their group, each with that one's ID.
+    fn coalesce(&self, batch: &[NewJob]) -> HashMap<Uuid, Uuid> {
+        let stored_last = |group: &str| {
+            let id = *self.groups.get(group)?.values().last()?;
+            Some((id, &self.jobs.get(&id)?.digest))
+        };
+        let mut added_last = HashMap::new();
+        let mut coalesced = HashMap::new();
+        for job in batch {
+            match added_last.get(&job.group).copied().or_else(|| stored_last(&job.group)) {
+                Some((last, digest)) if job.digest.is_some() && *digest == job.digest => {
+                    coalesced.insert(job.id, last);
+                }
+                _ => {
+                    added_last.insert(&job.group, (job.id, &job.digest));
+                }
+            }
+        }
+        coalesced
+    }
+
+    fn add(&mut self, new: &NewJob, clock: Clock, now: u64) {
         let due = match clock {
             Clock::Real if new.due.after_ms == 0 => now.max(new.due.at_ms),
             // `now` is rounded down, and no job may be early.
@@ -174,7 +203,6 @@ impl JobTable {
         } else {
             self.append(new.id, job, now);
         }
-        EnqueueReply::Stored
     }
 
     /// Converts a time from the caller's `SystemTime`, which a paused clock does not move.

@@ -30,7 +30,7 @@ async fn named_store_lives_while_it_has_users_or_jobs() {
     let store = {
         let user = Arc::new(named());
         let calls = jobs(user.clone(), "shop:");
-        calls.enqueue(&call, TIMEOUT).await.unwrap();
+        calls.enqueue(std::slice::from_ref(&call), TIMEOUT).await.unwrap();
         Arc::downgrade(&user.store)
     };
     assert_eq!(store.strong_count(), 1, "its job keeps the store alive");

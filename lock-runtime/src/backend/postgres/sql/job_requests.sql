@@ -9,6 +9,7 @@ BEGIN
     PERFORM require_rows('job');
   END IF;
   CASE request->>'do'
+  WHEN 'enqueue_all' THEN RETURN enqueue_jobs(request, request->'jobs', queue, clock);
   WHEN 'enqueue' THEN RETURN enqueue_job(request, queue, clock);
   WHEN 'settle' THEN RETURN to_jsonb(settle(request, requested_job(request), clock));
   WHEN 'has_unfinished' THEN RETURN has_unfinished_job(request, queue);
@@ -47,45 +48,125 @@ RETURNS text LANGUAGE sql AS $$
     THEN distributed_lock.get_value('job end ' || (request->>'namespace'), request->>'id') END
 $$;
 
--- Returns NULL if the job is stored, the id of the job with which it is coalesced, or the number of
--- jobs if the queue is full.
+-- Returns an object with the id of each job that equals the one before it in its group, and the id
+-- of that one.
+CREATE OR REPLACE FUNCTION distributed_lock.coalesce_jobs(jobs jsonb, queue text)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  given record;
+  last_key text;
+  last_id text;
+  last_digest text;
+  pairs text[] := '{}';
+BEGIN
+  FOR given IN
+    SELECT * FROM ROWS FROM (jsonb_to_recordset(jobs) AS (id text, key text, digest text)) WITH ORDINALITY
+    ORDER BY key COLLATE "C", ordinality
+  LOOP
+    IF given.digest IS NOT NULL AND given.key IS DISTINCT FROM last_key THEN
+      SELECT id, digest INTO last_id, last_digest FROM (
+        SELECT * FROM job WHERE job_group = group_name(queue, queue || given.key)
+        ORDER BY is_first, position DESC LIMIT 1) last
+      WHERE digest = given.digest AND first_overdue(job_group, position) IS NULL;
+    END IF;
+    last_key := given.key;
+    IF given.digest = last_digest THEN
+      pairs := pairs || given.id;
+      pairs := pairs || last_id;
+    ELSE
+      last_id := given.id;
+      last_digest := given.digest;
+    END IF;
+  END LOOP;
+  RETURN jsonb_object(pairs);
+END $$;
+
+-- Stores jobs behind those of their groups, and tells the workers.
+CREATE OR REPLACE FUNCTION distributed_lock.add_jobs(jobs jsonb, queue text, clock timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  clock_us bigint := epoch_us(clock);
+  firsts boolean[];
+  leasable bigint;
+  scheduled uuid[];
+  other_groups text[];
+BEGIN
+  -- A job that starts a group is stored as its first, so that its row is written only once.
+  SELECT array_agg(is_earliest AND is_idle ORDER BY place), count(*) FILTER (WHERE is_earliest AND is_idle),
+    array_agg(id) FILTER (WHERE NOT is_due), array_agg(its_group) FILTER (WHERE is_earliest AND has_first IS NOT TRUE AND NOT is_idle)
+  INTO firsts, leasable, scheduled, other_groups
+  FROM (
+    SELECT *, CASE WHEN is_earliest AND has_first IS NULL THEN
+      (SELECT position FROM job WHERE job_group = 'scheduled ' || its_group AND NOT is_first
+        AND position <= clock_us ORDER BY is_first DESC, position LIMIT 1) IS NULL
+      ELSE false END AS is_idle
+    FROM (
+      -- `has_first` is NULL for an empty group.
+      SELECT *, CASE WHEN is_earliest THEN
+        (SELECT is_first FROM job WHERE job_group = its_group ORDER BY is_first DESC LIMIT 1) END AS has_first
+      FROM (
+        SELECT id, ordinality AS place, is_due, group_name(queue, queue || key) AS its_group,
+          is_due AND row_number() OVER (PARTITION BY key COLLATE "C", is_due ORDER BY ordinality) = 1 AS is_earliest
+        FROM ROWS FROM (jsonb_to_recordset(jobs) AS (id uuid, key text, after_ms bigint, at_ms bigint)) WITH ORDINALITY,
+          LATERAL (SELECT due_time(after_ms, at_ms, NULL, clock) <= clock AS is_due) timing) given
+      OFFSET 0) with_group
+    OFFSET 0) planned;
+  PERFORM insert_jobs(jobs, queue, firsts, clock);
+  PERFORM count_and_announce(queue, cardinality(firsts), scheduled, leasable + promote_all(other_groups, clock));
+END $$;
+
+-- Enqueues all jobs or none. The request's id is that of the batch's representative. Returns what
+-- `coalesce_jobs` does, or the number of jobs if the queue is full.
+CREATE OR REPLACE FUNCTION distributed_lock.enqueue_jobs(
+  request jsonb, jobs jsonb, queue text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  j distributed_lock.job := requested_job(request);
+  may_coalesce boolean := jobs @? '$[*].digest ? (@ != null)';
+  coalesced jsonb := '{}';
+  total bigint;
+BEGIN
+  IF j.id IS NOT NULL OR outcome_of(request, j) IS NOT NULL
+    OR (may_coalesce AND get_value('job coalesced', request->>'id') IS NOT NULL)
+  THEN
+    -- An earlier request enqueued these jobs, but the standby may not have them yet. Make a no-op
+    -- write, because a commit waits for the standby only if the transaction has written.
+    PERFORM add_to_count(queue, 'waiting', 0);
+    RETURN (SELECT jsonb_strip_nulls(coalesce(jsonb_object_agg(id, get_value('job coalesced', id)), '{}'))
+      FROM jsonb_to_recordset(jobs) AS (id text, digest text) WHERE digest IS NOT NULL);
+  END IF;
+  IF may_coalesce THEN
+    coalesced := coalesce_jobs(jobs, queue);
+    jobs := (SELECT jsonb_agg(value ORDER BY ordinality) FROM jsonb_array_elements(jobs) WITH ORDINALITY
+      WHERE NOT coalesced ? (value->>'id'));
+  END IF;
+  IF jobs IS NOT NULL THEN
+    -- Otherwise a queue that always has a scheduled job would never be found empty.
+    IF greatest((jobs->0->'after_ms')::bigint, (jobs->0->'at_ms')::bigint) > 0 THEN
+      PERFORM reset_counts_if_empty(queue);
+    END IF;
+    total := coalesce((SELECT n.jobs + n.scheduled FROM namespace n WHERE name = queue), 0);
+    IF total + jsonb_array_length(jobs) > (request->'limit')::numeric THEN
+      RETURN to_jsonb(total);
+    END IF;
+    PERFORM add_jobs(jobs, queue, clock);
+  END IF;
+  IF may_coalesce THEN
+    -- Otherwise a late copy of this request would add jobs, after those of later calls.
+    PERFORM set_value('job coalesced', key, value, '10 minutes') FROM jsonb_each_text(coalesced);
+  END IF;
+  RETURN coalesced;
+END $$;
+
+-- Clients before version 37 send one job. Returns NULL if it is stored, the id of the job with
+-- which it is coalesced, or the number of jobs if the queue is full.
 CREATE OR REPLACE FUNCTION distributed_lock.enqueue_job(
   request jsonb, queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
-  j distributed_lock.job := requested_job(request);
-  outcome text := outcome_of(request, j);
-  its_group text := group_name(queue, queue || (request->>'key'));
-  shared text;
-  total bigint;
+  reply jsonb := enqueue_jobs(request, jsonb_build_array(request), queue, clock);
 BEGIN
-  IF j.id IS NULL AND outcome IS NULL AND request->>'digest' IS NOT NULL THEN
-    shared := coalesce(get_value('job coalesced', request->>'id'), (
-      SELECT id::text FROM (SELECT * FROM job WHERE job_group = its_group
-        ORDER BY is_first, position DESC LIMIT 1) last
-      WHERE digest = request->>'digest' AND first_overdue(job_group, position) IS NULL));
-  END IF;
-  IF shared IS NOT NULL THEN
-    -- Otherwise a late copy of this request would add a job, after those of later calls.
-    PERFORM set_value('job coalesced', request->>'id', shared, '10 minutes');
-    RETURN to_jsonb(shared);
-  ELSIF j.id IS NOT NULL OR outcome IS NOT NULL THEN
-    -- An earlier request enqueued this job, but the standby may not have it yet. Make a no-op
-    -- write, because a commit waits for the standby only if the transaction has written.
-    PERFORM add_to_count(queue, 'waiting', 0);
-    RETURN NULL;
-  END IF;
-  -- Otherwise a queue that always has a scheduled job would never be found empty.
-  IF greatest((request->'after_ms')::bigint, (request->'at_ms')::bigint) > 0 THEN
-    PERFORM reset_counts_if_empty(queue);
-  END IF;
-  total := coalesce((SELECT jobs + scheduled FROM namespace WHERE name = queue), 0);
-  IF total >= (request->'limit')::numeric THEN
-    RETURN to_jsonb(total);
-  END IF;
-  CALL enqueue(request::text);
-  PERFORM admit((request->>'id')::uuid, clock);
-  RETURN NULL;
+  RETURN CASE jsonb_typeof(reply) WHEN 'number' THEN reply ELSE reply->(request->>'id') END;
 END $$;
 
 -- Returns whether a new call for the key must wait behind a job.

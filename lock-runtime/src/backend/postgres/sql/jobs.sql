@@ -15,36 +15,75 @@ BEGIN
     ELSE counted END;
 END $$;
 
--- Enqueues a job in the caller's transaction. It locks no other row and sends no notification, so
--- transactions do not block each other. Workers find the job on their next poll. Like `tie`,
--- this is a procedure, so that no load balancer sends it to a standby.
-CREATE OR REPLACE PROCEDURE distributed_lock.enqueue(prepared_job text) LANGUAGE plpgsql AS $$
+-- Returns when a job with `delay` or `at` is due, or fails if it cannot have that time.
+CREATE OR REPLACE FUNCTION distributed_lock.later_time(
+  after_ms bigint, at_ms bigint, digest text, clock timestamptz)
+RETURNS timestamptz LANGUAGE plpgsql STABLE AS $$
 DECLARE
-  request jsonb := prepared_job;
-  clock timestamptz := clock_timestamp();
-  due timestamptz := greatest(clock + distributed_lock.from_ms((request->'after_ms')::bigint),
-    timestamptz 'epoch' + distributed_lock.from_ms((request->'at_ms')::bigint));
+  due timestamptz := greatest(clock + distributed_lock.from_ms(after_ms),
+    timestamptz 'epoch' + distributed_lock.from_ms(at_ms));
 BEGIN
   IF due > clock + interval '101 years' THEN
     RAISE 'a job can be due in at most 100 years; check the unit of its time'
     USING ERRCODE = 'invalid_parameter_value';
   END IF;
-  IF request->>'digest' IS NOT NULL
-    AND greatest((request->'after_ms')::bigint, (request->'at_ms')::bigint) > 0
-  THEN
+  IF digest IS NOT NULL THEN
     RAISE 'a job for later is never coalesced; to space the runs of a function with `coalesce`, give it `hold_at_least`, and enqueue it without `delay` or `at`'
     USING ERRCODE = 'invalid_parameter_value';
   END IF;
-  INSERT INTO distributed_lock.job (id, namespace, key, state, job_group, position, payload,
-    stored_at, state_at, first_due_at, due_at, delay_ms, attempts, digest)
-  VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
-    CASE WHEN due > clock THEN 'scheduled' ELSE 'waiting' END,
-    concat(CASE WHEN due > clock THEN 'scheduled ' END, distributed_lock.group_name(
-      request->>'namespace', concat(request->>'namespace', request->>'key'))),
-    CASE WHEN due > clock THEN distributed_lock.epoch_us(due)
-      ELSE distributed_lock.next_position() END,
-    request->>'payload', clock, due, due, due,
-    (request->'delay_ms')::bigint, (request->'attempts')::bigint, request->>'digest');
+  RETURN due;
+END $$;
+
+-- Returns when a new job is due. The planner inlines it, so most jobs cost two comparisons.
+CREATE OR REPLACE FUNCTION distributed_lock.due_time(
+  after_ms bigint, at_ms bigint, digest text, clock timestamptz)
+RETURNS timestamptz LANGUAGE sql STABLE
+AS $$ SELECT CASE WHEN after_ms > 0 OR at_ms > 0
+  THEN distributed_lock.later_time(after_ms, at_ms, digest, clock) ELSE clock END $$;
+
+-- Stores an array of jobs, in its order. It reads no table. `queue` is for jobs that name no
+-- namespace. `firsts` says for each job whether it is the first of its group. If that array is
+-- NULL, the jobs are `is_new`, and a poll decides.
+--
+-- Each job is dated a microsecond after the one before. Storing it takes longer, so later jobs get
+-- later times.
+CREATE OR REPLACE FUNCTION distributed_lock.insert_jobs(
+  jobs jsonb, queue text, firsts boolean[], clock timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  first_position bigint := distributed_lock.next_position();
+BEGIN
+  -- Not `setval`, which could undo what another transaction has drawn.
+  IF jobs->1 IS NOT NULL THEN
+    PERFORM nextval('distributed_lock.job_position') FROM generate_series(2, jsonb_array_length(jobs));
+  END IF;
+  INSERT INTO distributed_lock.job (id, namespace, key, state, job_group, position, is_new, is_first,
+    ready_at, payload, stored_at, state_at, first_due_at, due_at, delay_ms, attempts, digest)
+  SELECT id, namespace, key, CASE WHEN due > clock THEN 'scheduled' ELSE 'waiting' END,
+    CASE WHEN due > clock THEN 'scheduled ' ELSE '' END
+      || distributed_lock.group_name(namespace, namespace || key),
+    CASE WHEN due > clock THEN distributed_lock.epoch_us(due) ELSE first_position + place - 1 END,
+    firsts IS NULL, firsts[place] IS TRUE, CASE WHEN firsts[place] THEN clock END,
+    payload, clock + (place - 1) * interval '1 us', due, due, due, delay_ms, attempts, digest
+  FROM (
+    SELECT id, coalesce(namespace, queue) AS namespace, key, payload, delay_ms, attempts, digest,
+      ordinality AS place, distributed_lock.due_time(after_ms, at_ms, digest, clock) AS due
+    FROM ROWS FROM (jsonb_to_recordset(jobs) AS (id uuid, namespace text, key text, payload text,
+      digest text, delay_ms bigint, attempts bigint, after_ms bigint, at_ms bigint)) WITH ORDINALITY
+    OFFSET 0) given;
+END $$;
+
+-- Enqueues jobs in the caller's transaction. It locks no other row and sends no notification, so
+-- transactions do not block each other. Workers find the jobs on their next poll. Like `tie`,
+-- this is a procedure, so that no load balancer sends it to a standby.
+CREATE OR REPLACE PROCEDURE distributed_lock.enqueue_all(prepared_jobs text[]) LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM distributed_lock.insert_jobs(to_jsonb(prepared_jobs::jsonb[]), NULL, NULL, clock_timestamp());
+END $$;
+
+CREATE OR REPLACE PROCEDURE distributed_lock.enqueue(prepared_job text) LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM distributed_lock.insert_jobs(jsonb_build_array(prepared_job::jsonb), NULL, NULL, clock_timestamp());
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.add_to_count(queue text, state text, change integer)
@@ -101,25 +140,79 @@ BEGIN
   RETURN FOUND OR first_overdue(of_group) IS NOT NULL;
 END $$;
 
--- Adds a new job to its namespace's job count, and clears `is_new`. If the job's group has no job
--- marked `is_first`, `promote` marks one, and a worker is woken to run it.
-CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, clock timestamptz)
+-- Promotes a job in each group that has no first one. Returns how many give a worker something to
+-- do.
+CREATE OR REPLACE FUNCTION distributed_lock.promote_all(groups text[], clock timestamptz)
+RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+  IF groups IS NULL THEN
+    RETURN 0;
+  END IF;
+  RETURN (SELECT count(*) FROM unnest(groups) of_group
+    WHERE CASE WHEN (SELECT is_first FROM job WHERE job_group = of_group ORDER BY is_first DESC LIMIT 1)
+      THEN false ELSE promote(of_group, clock) END);
+END $$;
+
+-- Adds jobs to their namespace's counts, and tells the workers. `scheduled` are the ids of those
+-- for a later time, and `leasable` is the number that can run now.
+CREATE OR REPLACE FUNCTION distributed_lock.count_and_announce(
+  queue text, total integer, scheduled uuid[], leasable bigint)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  admitted record;
+  later integer := coalesce(cardinality(scheduled), 0);
 BEGIN
-  UPDATE job SET is_new = false WHERE id = job_id
-  RETURNING namespace, job_group, state, due_at INTO admitted;
-  PERFORM add_to_count(admitted.namespace, admitted.state, 1);
-  IF admitted.state = 'scheduled' THEN
-    -- The watchers sleep until the earliest time that they know.
-    PERFORM announce_later(admitted.namespace, admitted.due_at)
-    WHERE (SELECT id = job_id OR is_new FROM job
-      WHERE namespace = admitted.namespace AND state = 'scheduled'
-      ORDER BY state_at, position, stored_at LIMIT 1);
-  ELSIF promote(admitted.job_group, clock) THEN
-    PERFORM announce_due(admitted.namespace);
+  IF total > later THEN
+    PERFORM add_to_count(queue, 'waiting', total - later);
   END IF;
+  IF later > 0 THEN
+    PERFORM add_to_count(queue, 'scheduled', later);
+    -- The watchers sleep until the earliest time that they know.
+    PERFORM announce_later(queue, state_at) FROM (
+      SELECT id, is_new, state_at FROM job WHERE namespace = queue AND state = 'scheduled'
+      ORDER BY state_at, position, stored_at LIMIT 1) earliest
+    WHERE id = ANY (scheduled) OR is_new;
+  END IF;
+  -- Otherwise each worker would wake the next, one round trip later.
+  FOR i IN 1 .. leasable LOOP
+    IF NOT wake_worker(queue) THEN
+      PERFORM notify('jobs ' || queue);
+      EXIT;
+    END IF;
+  END LOOP;
+END $$;
+
+-- Takes over up to `max_count` jobs that transactions have enqueued, and clears their `is_new`.
+-- Returns true if more may follow, and some of these only wait behind others.
+CREATE OR REPLACE FUNCTION distributed_lock.admit_new(queue text, max_count integer, clock timestamptz)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  admitted uuid[];
+  scheduled uuid[];
+  firsts uuid[];
+  other_groups text[];
+BEGIN
+  SELECT array_agg(id), array_agg(id) FILTER (WHERE state = 'scheduled'),
+    coalesce(array_agg(id) FILTER (WHERE leads), '{}'),
+    array_agg(DISTINCT job_group) FILTER (WHERE state <> 'scheduled' AND NOT leads)
+  INTO admitted, scheduled, firsts, other_groups
+  FROM (
+    SELECT id, state, job_group, CASE WHEN state <> 'waiting' OR is_first THEN false
+      WHEN id <> (SELECT id FROM job WHERE job_group = seen.job_group
+        ORDER BY is_first DESC, position, stored_at LIMIT 1) THEN false
+      ELSE first_overdue(job_group) IS NULL END AS leads
+    FROM job seen WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
+    ORDER BY first_due_at LIMIT max_count) found;
+  IF admitted IS NULL THEN
+    RETURN false;
+  END IF;
+  -- This promotes most of the first jobs, so that their rows are written only once.
+  UPDATE job SET is_new = false, is_first = is_first OR id = ANY (firsts),
+    ready_at = CASE WHEN id = ANY (firsts) THEN clock ELSE ready_at END,
+    first_due_at = CASE WHEN id = ANY (firsts) THEN clock ELSE first_due_at END
+  WHERE id = ANY (admitted);
+  PERFORM count_and_announce(
+    queue, cardinality(admitted), scheduled, cardinality(firsts) + promote_all(other_groups, clock));
+  RETURN cardinality(admitted) = max_count AND cardinality(firsts) < max_count;
 END $$;
 
 -- Ends the job's lease, if any, and keeps `result` under the lease's token for a minute. This lets
@@ -169,14 +262,16 @@ END $$;
 -- Adds a job to its group: a dead one at the end, a scheduled one where the end was at its time.
 CREATE OR REPLACE FUNCTION distributed_lock.append(job_id uuid, due timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  appended record;
 BEGIN
   PERFORM CASE WHEN NOT is_new THEN add_to_count(namespace, state, -1) END FROM job WHERE id = job_id;
-  UPDATE job SET state = 'waiting', state_at = due, due_at = due,
+  UPDATE job SET state = 'waiting', state_at = due, due_at = due, is_new = false,
     job_group = group_name(namespace, namespace || key),
     position = CASE state WHEN 'dead' THEN next_position() ELSE position END,
     tried = 0, stalls = 0, cause = NULL, error = NULL
-  WHERE id = job_id;
-  PERFORM admit(job_id, due);
+  WHERE id = job_id RETURNING namespace, job_group INTO appended;
+  PERFORM count_and_announce(appended.namespace, 1, NULL, promote(appended.job_group, due)::integer);
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.describe_job(j distributed_lock.job, clock timestamptz)
@@ -294,15 +389,9 @@ BEGIN
     PERFORM append(admitted.id, admitted.due_at);
     room := room - (SELECT count(*) FILTER (WHERE is_first) FROM job WHERE id = admitted.id);
   END LOOP;
-  room := cardinality(tokens);
-  FOR chosen IN
-    SELECT id FROM job WHERE namespace = queue AND is_new AND is_free(tableoid, ctid, xmax)
-    ORDER BY first_due_at LIMIT max_admitted
-  LOOP
-    EXIT WHEN room = 0;
-    PERFORM admit(chosen, clock);
-    room := room - (SELECT count(*) FILTER (WHERE is_first) FROM job WHERE id = chosen);
-  END LOOP;
+  IF admit_new(queue, cardinality(tokens), clock) THEN
+    PERFORM admit_new(queue, max_admitted - cardinality(tokens), clock);
+  END IF;
   -- Search only once, because a search passes all the dead rows that an old snapshot keeps.
   ready := ARRAY(SELECT wanted::uuid FROM jsonb_array_elements_text(request->'supported') wanted
       WHERE (SELECT state FROM job WHERE id = wanted::uuid AND is_free(tableoid, ctid, xmax))

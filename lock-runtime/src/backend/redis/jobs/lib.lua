@@ -115,6 +115,16 @@ local function announce_due()
   return wake_worker() or notify()
 end
 
+-- Wakes a worker for each of `count` jobs. Otherwise each would wake the next, a round trip later.
+local function announce_all_due(count)
+  for _ = 1, count do
+    if not wake_worker() then
+      notify()
+      break
+    end
+  end
+end
+
 local function notify_end(id)
   redis.pcall('PUBLISH', CHANNEL .. ':' .. id, '')
 end

@@ -29,7 +29,7 @@ use crate::backend::jobs::GroupPage;
 use crate::backend::jobs::{
     Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState,
     LeaseJobsRequest, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply,
-    Settlement, UNSUPPORTED_ERROR,
+    Settlement, UNSUPPORTED_ERROR, representative,
 };
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::script::{LuaScript, ScriptCall};
@@ -150,11 +150,20 @@ impl JobBackend for RedisJobBackend {
         &self.channel
     }
 
-    fn enqueue(&self, job: &NewJob, timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
-        let fields = (job.id.to_string(), &job.group, &job.payload);
-        let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
-        let script = self.call(&ENQUEUE).arg(fields).arg(limits);
-        let script = script.arg((job.due.after_ms, job.due.at_ms)).args(job.digest.iter());
+    fn enqueue(&self, batch: &[NewJob], timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
+        let whole = representative(batch).map(|job| (job.limit.min(MAX_COUNT), job.id.to_string()));
+        let jobs = batch.iter().map(|job| {
+            let call = (job.id.to_string(), &job.group, &job.payload);
+            let retries = (millis(job.delay), job.max_attempts);
+            (
+                call,
+                retries,
+                job.due.after_ms,
+                job.due.at_ms,
+                job.digest.as_deref().unwrap_or_default(),
+            )
+        });
+        let script = self.call(&ENQUEUE).arg(whole).args(jobs);
         Box::pin(async move {
             let reply = self.request("enqueue", script, timeout, reply::enqueued).await?;
             self.persistence.warn_if_volatile();

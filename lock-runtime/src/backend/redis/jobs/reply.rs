@@ -36,8 +36,14 @@ pub(super) fn repair_status(reply: &Value) -> Option<RepairStatus> {
 
 pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {
     match array(reply)? {
-        [Value::Int(1)] => Some(EnqueueReply::Stored),
-        [Value::Int(2), id] => Some(EnqueueReply::Coalesced(uuid(id)?)),
+        [Value::Int(1), ids @ ..] => {
+            let pairs = ids
+                .chunks(2)
+                .map(|pair| Some((uuid(pair.first()?)?, uuid(pair.get(1)?)?)));
+            pairs
+                .collect::<Option<_>>()
+                .map(|coalesced| EnqueueReply::Stored { coalesced })
+        }
         [Value::Int(0), count] => Some(EnqueueReply::Full(number(count)?)),
         _ => None,
     }

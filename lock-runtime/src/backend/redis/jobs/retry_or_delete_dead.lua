@@ -22,11 +22,5 @@ for _, id in ipairs(found) do
     leasable = leasable + 1
   end
 end
--- Wake a worker for each job. Otherwise each worker would wake the next, one round trip later.
-for _ = 1, leasable do
-  if not wake_worker() then
-    notify()
-    break
-  end
-end
+announce_all_due(leasable)
 return #found

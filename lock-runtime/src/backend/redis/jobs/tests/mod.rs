@@ -79,7 +79,7 @@ fn calls() -> (Arc<dyn JobBackend>, Server) {
 /// Returns the job's id and lease token.
 async fn enqueue_and_lease(store: &dyn JobBackend, group: &str) -> (Uuid, Uuid) {
     let new = call(group);
-    store.enqueue(&new, TIMEOUT).await.unwrap();
+    store.enqueue(std::slice::from_ref(&new), TIMEOUT).await.unwrap();
     let token = Uuid::new_v4();
     let leases = store.lease(&request(&[token]), TIMEOUT).await.unwrap();
     assert_eq!(leases.leased[0].id, new.id);
@@ -120,12 +120,12 @@ async fn number_of_keys_does_not_grow_with_jobs() {
         };
     }
     for _ in 0..50 {
-        store.enqueue(&call("a long group"), TIMEOUT).await.unwrap();
+        store.enqueue(&[call("a long group")], TIMEOUT).await.unwrap();
     }
     let mut idle = request(&[Uuid::new_v4(), Uuid::new_v4()]);
     idle.idle_for = Some(LONG);
     store.lease(&idle, TIMEOUT).await.unwrap();
-    store.enqueue(&after("later", LONG), TIMEOUT).await.unwrap();
+    store.enqueue(&[after("later", LONG)], TIMEOUT).await.unwrap();
     let keys: BTreeSet<String> = server.run(&["KEYS", "*"]);
     let expected = KEYS.map(|key| format!("shop:distributed-lock:{{queue:shop:}}:{key}"));
     assert_eq!(keys, BTreeSet::from(expected));
@@ -219,7 +219,7 @@ async fn token_of_ended_lease_cannot_lease_another_job() {
         settle(&*store, (id, token), &result).await;
         store.cancel(id, TIMEOUT).await.unwrap();
         let other = call("b");
-        store.enqueue(&other, TIMEOUT).await.unwrap();
+        store.enqueue(std::slice::from_ref(&other), TIMEOUT).await.unwrap();
         let late = store.lease(&request(&[token]), TIMEOUT).await.unwrap();
         assert_eq!(late.leased, [], "{result:?}");
         store.cancel(other.id, TIMEOUT).await.unwrap();
@@ -256,12 +256,12 @@ async fn out_of_memory_server_rejects_new_jobs_but_runs_existing_ones() {
     let error = "no luck".to_owned();
     settle(&*store, (dead, token), &JobResult::Dead { cause, error }).await;
     for group in ["c", "d"] {
-        store.enqueue(&call(group), TIMEOUT).await.unwrap();
+        store.enqueue(&[call(group)], TIMEOUT).await.unwrap();
     }
     let _: String = server.run(&["CONFIG", "SET", "maxmemory", "1"]);
 
     let new = call("e");
-    let failure = store.enqueue(&new, TIMEOUT).await.unwrap_err();
+    let failure = store.enqueue(std::slice::from_ref(&new), TIMEOUT).await.unwrap_err();
     assert_eq!(failure.applied, Applied::No, "{}", failure.reason);
     assert!(failure.reason.contains("out of memory"), "{}", failure.reason);
     assert_eq!(store.find(new.id, TIMEOUT).await.unwrap(), FindReply::Nothing);
@@ -292,7 +292,7 @@ async fn reply_is_capped_near_eight_megabytes() {
             payload,
             ..call(&group.to_string())
         };
-        store.enqueue(&new, TIMEOUT).await.unwrap();
+        store.enqueue(std::slice::from_ref(&new), TIMEOUT).await.unwrap();
     }
     let page = store.list(JobState::Due, 0, 12, TIMEOUT).await.unwrap();
     let rest = store.list(JobState::Due, 8, 12, TIMEOUT).await.unwrap();
@@ -347,7 +347,7 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
     );
 
     let new = call("a");
-    let stored = store.enqueue(&new, TIMEOUT).await;
+    let stored = store.enqueue(std::slice::from_ref(&new), TIMEOUT).await;
     if let Err(failure) = stored {
         // The store must have rejected the job without writing any part of it.
         let _: String = server.run(&["ACL", "SETUSER", "locker", "allcommands"]);
@@ -357,8 +357,10 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
             "{missing:?}"
         );
         assert_eq!(
-            store.enqueue(&new, TIMEOUT).await.unwrap(),
-            EnqueueReply::Stored,
+            store.enqueue(std::slice::from_ref(&new), TIMEOUT).await.unwrap(),
+            EnqueueReply::Stored {
+                coalesced: std::collections::HashMap::new()
+            },
             "{missing:?}"
         );
         return Err(failure);
@@ -406,7 +408,7 @@ async fn many_jobs(store: &dyn JobBackend) -> Vec<Uuid> {
         })
         .collect();
     for job in &jobs {
-        store.enqueue(job, TIMEOUT).await.unwrap();
+        store.enqueue(std::slice::from_ref(job), TIMEOUT).await.unwrap();
     }
     jobs.iter().map(|job| job.id).collect()
 }
@@ -574,8 +576,8 @@ async fn scheduled_job_survives_eviction_or_becomes_dead_letter() {
     ] {
         let (store, server) = calls();
         let job = after("later", LONG);
-        store.enqueue(&job, TIMEOUT).await.unwrap();
-        store.enqueue(&call("now"), TIMEOUT).await.unwrap();
+        store.enqueue(std::slice::from_ref(&job), TIMEOUT).await.unwrap();
+        store.enqueue(&[call("now")], TIMEOUT).await.unwrap();
         assert_eq!(server.run::<u8>(&["DEL", &queue_key(name)]), 1);
         let listed = store.list(state, 0, 9, TIMEOUT).await.unwrap();
         assert!(listed.iter().any(|record| record.id == job.id), "{name}");

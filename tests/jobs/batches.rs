@@ -1,0 +1,151 @@
+//! `Queue::enqueue_all`. The backends' conformance suite has the rules for one batch.
+
+use lock_runtime::jobs::JobState;
+use lock_runtime::{LockError, LockManager};
+use lock_tests::common::LONG;
+use lock_tests::{
+    Backend, Fixture, Proxy, Server, TIMEOUT, Topology, each_backend, eventually, on_each_server, poll_until,
+};
+
+use crate::functions::{rebuild, ship};
+use crate::support::{Action, Shop, ShopError, counts, get_job, ms, until_done};
+
+/// Returns a call for each of `count` orders.
+fn orders(
+    shop: &Shop,
+    count: u64,
+) -> impl Iterator<Item = impl Future<Output = Result<impl lock_runtime::jobs::Queued, ShopError>>> {
+    (0..count).map(|order| ship(shop, order, order.to_string(), Action::Succeed))
+}
+
+async fn behind_proxy(server: &dyn Server) -> (Proxy, LockManager, LockManager) {
+    let proxy = Proxy::to(server);
+    let proxied = LockManager::connect(proxy.url()).await.unwrap();
+    // The reply that a test loses must not be the one that loads a script.
+    let job = proxied
+        .queue()
+        .enqueue(ship(&Shop::new(&proxied), 0, String::new(), Action::Succeed));
+    proxied.queue().cancel(job.await.unwrap()).await.unwrap();
+    (proxy, proxied, LockManager::connect(server.url()).await.unwrap())
+}
+
+#[tokio::test]
+async fn jobs_of_a_key_run_in_the_order_of_a_list_of_several_batches() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        // Four of them make a batch.
+        let name = |number: usize| format!("{number:0>250}").repeat(1_000);
+        let calls = (0..10).map(|number| ship(&shop, 7, name(number), Action::Succeed));
+        let ids = locks.queue().enqueue_all(calls).await.unwrap();
+        assert!(get_job(locks, ids[5]).await.arguments().contains(&name(5)));
+        let _worker = shop.work(locks);
+        until_done(locks, ids[9]).await;
+        assert!(shop.finished() == Vec::from_iter((0..10).map(name)));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn equal_calls_share_one_job_across_batches() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
+        let calls = (0..1_001).map(|_| rebuild(&shop, 7, "index".into(), Action::Succeed));
+        let ids = locks.queue().enqueue_all(calls).await.unwrap();
+        assert_eq!(ids, [ids[0]; 1_001]);
+        assert_eq!(counts(locks).await, [1, 0, 0, 0]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn delay_applies_to_all() {
+    each_backend(async |fixture| {
+        let (queue, shop) = (fixture.manager().queue(), Shop::new(fixture.manager()));
+        let ids = queue.enqueue_all(orders(&shop, 3)).delay(LONG).await.unwrap();
+        let scheduled = queue.list(JobState::Scheduled, 0, 10).await.unwrap();
+        assert_eq!(Vec::from_iter(scheduled.iter().map(|job| job.id())), ids);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn wrong_call_in_a_later_batch_or_an_empty_list_sends_nothing() {
+    let fixture = Fixture::remote(Topology::Redis, ms(0)).await;
+    let (queue, shop) = (fixture.manager().queue(), Shop::new(fixture.manager()));
+    let name = |order| {
+        if order == 1_000 {
+            "x".repeat(2 << 20)
+        } else {
+            String::new()
+        }
+    };
+    let calls = (0..=1_000).map(|order| ship(&shop, order, name(order), Action::Succeed));
+    let error = queue.enqueue_all(calls).await.unwrap_err();
+    assert!(matches!(error, LockError::JobTooLarge { .. }), "{error}");
+    assert_eq!(queue.enqueue_all(orders(&shop, 0)).await.unwrap(), []);
+    assert_eq!(fixture.proxies()[0].requests_with("{queue:"), 0);
+}
+
+#[tokio::test]
+async fn full_queue_keeps_earlier_batches_and_says_how_many_jobs_they_have() {
+    each_backend(async |fixture| {
+        let locks = fixture.builder().max_jobs(1_100).connect().await.unwrap();
+        let error = locks
+            .queue()
+            .enqueue_all(orders(&Shop::new(&locks), 1_101))
+            .await
+            .unwrap_err();
+        assert!(matches!(error, LockError::QueueFull { stored: 1_000, .. }), "{error}");
+        assert!(error.to_string().contains("the first 1000 jobs"), "{error}");
+        assert_eq!(counts(&locks).await, [1_000, 0, 0, 0]);
+    })
+    .await;
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn batch_whose_reply_is_lost_is_stored_once(backend: Backend) {
+    let server = backend.start();
+    let (proxy, proxied, direct) = behind_proxy(&*server).await;
+    let shop = Shop::new(&proxied);
+    proxy.lose_reply_to("order:2");
+    let calls = [1, 1, 2].map(|order| rebuild(&shop, order, "index".into(), Action::Succeed));
+    let ids = proxied.queue().enqueue_all(calls).await.unwrap();
+    assert_eq!((proxy.lost_replies(), ids[1]), (1, ids[0]));
+    assert_eq!(counts(&direct).await, [2, 0, 0, 0]);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn drop_withdraws_the_batch_without_a_reply_and_keeps_earlier_ones(backend: Backend) {
+    let server = backend.start();
+    let (proxy, proxied, direct) = behind_proxy(&*server).await;
+    proxy.freeze_after_the(1, "order:1049");
+    let enqueuing = proxied.queue().enqueue_all(orders(&Shop::new(&proxied), 1_050));
+    let has_due = async |count| counts(&direct).await == [count, 0, 0, 0];
+    poll_until(
+        enqueuing,
+        eventually("both batches", TIMEOUT, async || has_due(1_050).await),
+    )
+    .await;
+    proxy.thaw();
+    eventually("the withdrawal", TIMEOUT, async || has_due(1_000).await).await;
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn error_after_a_confirmed_batch_says_how_many_jobs_stay(backend: Backend) {
+    let server = backend.start();
+    let (proxy, proxied, direct) = behind_proxy(&*server).await;
+    proxy.freeze_before_the(1, "order:1000");
+    let error = proxied
+        .queue()
+        .enqueue_all(orders(&Shop::new(&proxied), 1_001))
+        .await
+        .unwrap_err();
+    assert!(
+        error.is_unavailable() && error.to_string().contains("the first 1000 jobs"),
+        "{error}"
+    );
+    assert_eq!(counts(&direct).await, [1_000, 0, 0, 0]);
+}
