@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::TryStreamExt as _;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use lock_runtime::jobs::{JobId, JobState, Outcome};
 use lock_runtime::{LockGuard, LockManager};
 use lock_tests::{RedisServer, Remote, Topology};
@@ -235,9 +235,7 @@ async fn store(plan: &Plan, log: &Log) -> Result<Stored> {
         tokio::spawn(async move {
             let mut stored = Stored::default();
             for key in (producer..plan.keys).step_by(PRODUCERS as usize) {
-                for number in 1..=calls_for(&plan, key) {
-                    store_one(&plan, &log, (key, number), &mut stored).await?;
-                }
+                store_key(&plan, &log, key, &mut stored).await?;
             }
             Ok::<_, anyhow::Error>(stored)
         })
@@ -251,26 +249,40 @@ async fn store(plan: &Plan, log: &Log) -> Result<Stored> {
     Ok(all)
 }
 
-async fn store_one(plan: &Plan, log: &Log, call: CallId, stored: &mut Stored) -> Result<()> {
-    let (key, number) = call;
+/// Every fourth key gets its jobs as one list.
+async fn store_key(plan: &Plan, log: &Log, key: u32, stored: &mut Stored) -> Result<()> {
+    let numbers = 1..=calls_for(plan, key);
+    let (calls, are_poison): (Vec<_>, Vec<_>) = numbers.clone().map(|number| call(plan, log, (key, number))).unzip();
+    let mut job_ids = Vec::new();
+    if key % 4 == 3 {
+        let locks = LockManager::current().context("no manager is installed")?;
+        job_ids = locks.queue().enqueue_all(calls).await?;
+    } else {
+        for call in calls {
+            job_ids.push(submit(key, call).await?);
+        }
+    }
+    for ((number, job_id), is_poison) in numbers.zip(job_ids).zip(are_poison) {
+        if is_poison {
+            stored.poison.insert(job_id, (key, number));
+        } else {
+            stored.healthy.insert((key, number), job_id);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the call, and whether it is poison.
+fn call<'a>(plan: &Plan, log: &'a Log, (key, number): CallId) -> (BoxFuture<'a, Result<Outcome<()>, SoakError>>, bool) {
     // The job's index over all keys.
     let index = (number - 1) * plan.keys + key;
     let crashes = (1..=CRASHES).any(|nth| index == plan.calls / (CRASHES + 1) * nth);
-    let (job_id, is_poison) = match index % POISON {
-        _ if crashes => (submit(key, crash(log, key, number)).await?, true),
-        101 => (submit(key, fail(log, key, number, false)).await?, true),
-        350 => (submit(key, fail(log, key, number, true)).await?, true),
-        _ => (
-            submit(key, step(log, key, number, index % KILLED == KILLED / 2)).await?,
-            false,
-        ),
-    };
-    if is_poison {
-        stored.poison.insert(job_id, call);
-    } else {
-        stored.healthy.insert(call, job_id);
+    match index % POISON {
+        _ if crashes => (Box::pin(crash(log, key, number)), true),
+        101 => (Box::pin(fail(log, key, number, false)), true),
+        350 => (Box::pin(fail(log, key, number, true)), true),
+        _ => (Box::pin(step(log, key, number, index % KILLED == KILLED / 2)), false),
     }
-    Ok(())
 }
 
 async fn submit(key: u32, call: impl Future<Output = Result<Outcome<()>, SoakError>>) -> Result<JobId> {
