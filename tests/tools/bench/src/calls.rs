@@ -17,7 +17,7 @@ use crate::bench::{Bench, float};
 use crate::worker::Worker;
 
 pub(crate) use self::protocol::{
-    Call, FleetPlan, FleetWork, Hold, JobPlan, JobWork, Measurement, Mode, Patience, Plan,
+    BatchCall, Call, FleetPlan, FleetWork, Hold, JobPlan, JobWork, Measurement, Mode, Patience, Plan,
 };
 
 pub(crate) const BASELINE: &str = "baseline";

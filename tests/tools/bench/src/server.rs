@@ -19,10 +19,7 @@ impl Server {
 
     /// Returns the CPU time that the server has used so far.
     pub(crate) fn cpu_seconds(&self) -> Result<f64> {
-        let info = self.redis.cli(&["INFO", "cpu"]);
-        let fields = info.lines().filter_map(|line| line.trim().split_once(':'));
-        let times = fields.filter(|(name, _)| ["used_cpu_sys", "used_cpu_user"].contains(name));
-        times.map(|(_, seconds)| Ok(seconds.parse::<f64>()?)).sum()
+        cpu_seconds(&self.redis)
     }
 
     /// Returns the number of commands that the proxy has forwarded, if there is one.
@@ -33,4 +30,11 @@ impl Server {
     pub(crate) fn url(&self) -> String {
         self.proxy.as_ref().map_or_else(|| self.redis.url(), Proxy::url)
     }
+}
+
+pub(crate) fn cpu_seconds(redis: &RedisServer) -> Result<f64> {
+    let info = redis.cli(&["INFO", "cpu"]);
+    let fields = info.lines().filter_map(|line| line.trim().split_once(':'));
+    let times = fields.filter(|(name, _)| ["used_cpu_sys", "used_cpu_user"].contains(name));
+    times.map(|(_, seconds)| Ok(seconds.parse::<f64>()?)).sum()
 }

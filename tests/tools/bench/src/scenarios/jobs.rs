@@ -1,5 +1,6 @@
 //! Scenarios `jobs-*`: how soon jobs start, and what waiting costs, on Redis and on PostgreSQL.
 
+mod batch;
 mod scheduled;
 
 use std::collections::HashMap;
@@ -22,6 +23,7 @@ const RTT: Duration = Duration::from_millis(20);
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
     let new_server = || Server::Redis(RedisServer::start());
     round_trips(bench, "redis", new_server)?;
+    batch::run(bench, "redis", new_server)?;
     scheduled::run(bench, "redis", new_server)?;
     held_keys(bench, "redis", new_server)
 }
@@ -30,6 +32,8 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
     let (backend, new_server) = (format!("postgres-{major}"), || Server::Postgres(new_postgres()));
     round_trips(bench, &backend, new_server)?;
     idle(bench, &backend)?;
+    batch::run(bench, &backend, new_server)?;
+    batch::in_transaction(bench, &backend)?;
     scheduled::run(bench, &backend, new_server)?;
     held_keys(bench, &backend, new_server)
 }

@@ -9,7 +9,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::protocol::{JobPlan, JobWork};
+use crate::protocol::{BatchCall, JobPlan, JobWork};
 use crate::{WORKER_WARM_UP, wait_for_driver};
 
 /// The first jobs open connections and load scripts, so they are not measured.
@@ -27,6 +27,7 @@ pub(crate) async fn run(plan: &JobPlan) -> Result<Vec<Duration>> {
         JobWork::OneKey { workers } => one_key(plan, &client, workers).await,
         JobWork::Latency => latency(plan, &client).await,
         JobWork::Throughput => throughput(plan, &client).await,
+        JobWork::Batch { call } => batch(plan, &client, call).await,
         JobWork::Idle => idle(plan, &client).await,
         JobWork::HeldKeys { at_least } => held_keys(plan, &client, at_least).await,
     }
@@ -80,6 +81,57 @@ async fn throughput(plan: &JobPlan, client: &LockManager) -> Result<Vec<Duration
     locks.shutdown(Duration::from_secs(10)).await;
     let running = nth_run(last).await - nth_run(WARM_UP_JOBS).await;
     Ok(vec![enqueuing / plan.jobs, running / plan.jobs])
+}
+
+#[distributed_lock(key = "timed:<key>", on_conflict = "queue", coalesce)]
+async fn coalescing_job(key: u32) -> Result<(), LockError> {
+    Ok(())
+}
+
+async fn batch(plan: &JobPlan, client: &LockManager, call: BatchCall) -> Result<Vec<Duration>> {
+    enqueue(client, 0..WARM_UP_JOBS).await?;
+    let locks = LockManager::connect(&plan.worker_url).await?;
+    let queue = client.queue();
+    let keys: Vec<_> = (0..plan.jobs).map(|number| number % (plan.jobs / 4)).collect();
+    spawn_blocking(wait_for_driver).await??;
+    let began = Instant::now();
+    match call {
+        BatchCall::Single(at_once) => {
+            for keys in keys.chunks(at_once) {
+                let calls: JoinSet<_> = keys.iter().map(|key| queue.enqueue(timed_job(*key))).collect();
+                calls.join_all().await.into_iter().try_for_each(|id| id.map(drop))?;
+            }
+        }
+        BatchCall::All => drop(queue.enqueue_all(keys.into_iter().map(timed_job)).await?),
+        BatchCall::AllCoalescing => drop(queue.enqueue_all(keys.into_iter().map(coalescing_job)).await?),
+        BatchCall::AllDelayed => {
+            let day = Duration::from_secs(86_400);
+            drop(queue.enqueue_all(keys.into_iter().map(timed_job)).delay(day).await?);
+        }
+    }
+    let storing = began.elapsed();
+    spawn_blocking(wait_for_driver).await??;
+    let began = Instant::now();
+    if let BatchCall::Single(_) | BatchCall::All = call {
+        let last = nth_run(WARM_UP_JOBS + plan.jobs);
+        locks.worker().concurrency(128).run_until(last).await?;
+    }
+    let running = began.elapsed();
+    spawn_blocking(wait_for_driver).await??;
+    Ok(vec![storing, running])
+}
+
+/// Lets this file compile against a baseline that lacks the method. An inherent method wins.
+#[allow(dead_code, reason = "only such a baseline uses it")]
+trait OlderApi {
+    fn enqueue_all<I>(&self, calls: I) -> lock_runtime::jobs::Enqueue<'static>;
+}
+
+impl OlderApi for lock_runtime::jobs::Queue {
+    /// Fails, because this is no call of a function with `"queue"`.
+    fn enqueue_all<I>(&self, _: I) -> lock_runtime::jobs::Enqueue<'static> {
+        self.enqueue(async { Ok::<_, LockError>(()) })
+    }
 }
 
 async fn idle(plan: &JobPlan, client: &LockManager) -> Result<Vec<Duration>> {

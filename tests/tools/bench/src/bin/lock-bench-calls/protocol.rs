@@ -122,11 +122,24 @@ pub(crate) enum JobWork {
     Latency,
     /// Enqueues jobs for many keys, and then runs them all. Measures the mean time for a job in each of the two steps.
     Throughput,
+    /// Stores jobs, four for each key, and then runs them. Is ready before, between and after these
+    /// steps. Measures the time of each.
+    Batch { call: BatchCall },
     /// Is ready when the worker has run all jobs and is idle.
     Idle,
     /// Holds the key of each job, and measures how long a job for a free key waits. Is ready when that job has run
     /// and `at_least` has passed. Then measures the time from the first release to the last job.
     HeldKeys { at_least: Duration },
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum BatchCall {
+    /// `enqueue`, for this many jobs at a time.
+    Single(usize),
+    All,
+    AllCoalescing,
+    /// These jobs are for tomorrow, and are not run.
+    AllDelayed,
 }
 
 /// The input for the scenarios `fleet-*`. The program is ready before its work, and again after it.
