@@ -96,7 +96,9 @@ async fn full_queue_keeps_earlier_batches_and_says_how_many_jobs_they_have() {
             .await
             .unwrap_err();
         assert!(matches!(error, LockError::QueueFull { stored: 1_000, .. }), "{error}");
-        assert!(error.to_string().contains("the first 1000 jobs"), "{error}");
+        for part in ["has 101 calls", "the first 1000 jobs"] {
+            assert!(error.to_string().contains(part), "{error}");
+        }
         assert_eq!(counts(&locks).await, [1_000, 0, 0, 0]);
     })
     .await;

@@ -166,17 +166,17 @@ pub enum LockError {
     /// [`max_jobs`](crate::LockManagerBuilder::max_jobs).
     #[cfg(feature = "queue")]
     #[error(
-        "cannot enqueue a job for lock `{key}`: the queue is full ({stored} jobs); start workers, or raise `max_jobs`{}",
-        progress(*.enqueued)
+        "cannot enqueue a job for lock `{key}`: the queue is full ({stored} jobs); start workers, or raise `max_jobs`\
+         {details}"
     )]
     #[non_exhaustive]
     QueueFull {
-        /// The requested lock.
+        /// The requested lock. For a batch, that of its first job.
         key: Key,
         /// The number of jobs in the queue.
         stored: u64,
         #[doc(hidden)]
-        enqueued: usize,
+        details: String,
     },
     /// The job was not enqueued, because its arguments are too large. The body did not run. Pass an
     /// identifier instead of the data, or raise
@@ -702,8 +702,9 @@ impl LockError {
     /// Adds to the error of a batch how many jobs the batches before it had.
     pub(crate) fn after_enqueued(mut self, count: usize) -> Self {
         match &mut self {
-            Self::QueueFull { enqueued, .. } => *enqueued = count,
-            Self::Unavailable { reason, .. } => reason.push_str(&progress(count)),
+            Self::QueueFull { details: text, .. } | Self::Unavailable { reason: text, .. } => {
+                text.push_str(&progress(count))
+            }
             // No other error follows a request.
             _ => {}
         }

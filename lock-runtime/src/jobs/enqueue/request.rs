@@ -101,7 +101,7 @@ pub(crate) async fn enqueue_all(
     Ok(ids)
 }
 
-/// Returns the IDs of a batch's jobs, once the backend has confirmed it. It has at least one.
+/// Returns the IDs of a batch's jobs, once the backend has confirmed it. `batch` must not be empty.
 ///
 /// The IDs are generated before the first request, so that a retry does not enqueue the jobs
 /// twice. If this future is dropped or the request times out, a background request withdraws the
@@ -134,10 +134,14 @@ async fn enqueue_batch(
     let coalesced = match reply {
         Ok(EnqueueReply::Stored { coalesced }) => coalesced,
         Ok(EnqueueReply::Full(stored)) => {
+            let details = match origins.len() {
+                1 => String::new(),
+                jobs => format!("; it must have room for this whole batch, which has {jobs} calls"),
+            };
             return Err(LockError::QueueFull {
                 key: first_key(),
                 stored,
-                enqueued: 0,
+                details,
             });
         }
         Err(failure) => return Err(client.error(Some(first_key()), failure)),
