@@ -98,6 +98,16 @@ enum Role {
 }
 
 impl Role {
+    fn may_return_early(self, wait: WaitLimits) -> bool {
+        match self {
+            // If this call does not wait for the lock, other callers probably do not either. They
+            // would get a conflict if this call returned before its release was applied.
+            Self::Call => wait.holder.is_some(),
+            Self::Job => true,
+            Self::LowerLockOfJob | Self::Leader | Self::Tick => false,
+        }
+    }
+
     const fn properties(self) -> Properties {
         let call = Properties {
             is_supervised: false,
@@ -359,7 +369,7 @@ impl CallOptions {
         self.site(name, name)
     }
 
-    pub(crate) const fn waiting_forever(mut self) -> Self {
+    pub(crate) const fn retry_forever(mut self) -> Self {
         self.on_conflict = OnConflict::Retry;
         self.wait_forever()
     }
@@ -619,10 +629,7 @@ impl ResolvedOptions {
                 renew_every,
                 max_hold: options.max_hold,
                 hold_at_least: options.hold_at_least,
-                // If this call does not wait for the lock, other callers probably do not either.
-                // They would get a conflict if this call returned before its release was applied.
-                may_return_early: options.hold_at_least.is_none()
-                    && (options.role == Role::Job || (wait.holder.is_some() && options.role == Role::Call)),
+                may_return_early: options.hold_at_least.is_none() && options.role.may_return_early(wait),
             },
             wait,
             on_unavailable: options.on_unavailable,

@@ -27,6 +27,13 @@ const MAX_PARTIAL_HOLD: Duration = Duration::from_millis(500);
 
 type StepReply = (Claim, BackendResult<Acquired>);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Intent {
+    /// Only asks whether the locks are free.
+    Look,
+    Lock,
+}
+
 struct StepGrant {
     step: Claim,
     fence: Fence,
@@ -49,6 +56,11 @@ impl Taken<'_> {
     /// Call this if the steps hold no lock, or if their locks are kept.
     fn forget(&mut self) {
         self.steps.clear();
+    }
+
+    /// Releases `steps` in the background. Those that were refused lose their positions.
+    fn give_up_all(mut self, steps: &[Claim]) {
+        self.steps = steps.to_vec();
     }
 
     /// Releases the steps. They remain if a release may still reach the server later.
@@ -135,8 +147,7 @@ impl Attempt<'_> {
         }
         // The release may still arrive. Give up every position and return an error, so that the
         // call retries with a new claim, which the late release cannot affect.
-        taken.forget();
-        taken.add(&self.steps);
+        taken.give_up_all(&self.steps);
         Err(BackendError::transient(
             Away::No,
             "the server did not confirm the rollback of an attempt that could not lock all of the call's keys; check \
@@ -187,7 +198,7 @@ impl Attempt<'_> {
         // A release can grant a lock to a step's position at any time.
         let mut taken = self.nothing_taken();
         taken.add(&steps);
-        let replies = join_all(steps.iter().map(|step| self.send(step, true))).await;
+        let replies = join_all(steps.iter().map(|step| self.send(step, Intent::Look))).await;
         let refusal = merge_refusals(self.claim, steps.into_iter().zip(replies).collect())?;
         taken.forget();
         Ok(refusal)
@@ -196,14 +207,14 @@ impl Attempt<'_> {
     async fn request_round(&self, steps: &[Claim], replies: &mut Vec<StepReply>, started: BootInstant) {
         let round = steps
             .iter()
-            .map(|step| async { (step.clone(), self.send(step, false).await) });
+            .map(|step| async { (step.clone(), self.send(step, Intent::Lock).await) });
         collect_round(self.leases, round.collect(), replies, self.request.ttl, started).await;
     }
 
-    async fn send(&self, step: &Claim, only_looks: bool) -> BackendResult<Acquired> {
+    async fn send(&self, step: &Claim, intent: Intent) -> BackendResult<Acquired> {
         let queue = self.request.queue.map(|queue| QueueRequest {
             waits_for: within_step(queue.waits_for, self.claim, step),
-            only_looks,
+            only_looks: intent == Intent::Look,
             ..queue
         });
         let request = AcquireRequest { queue, ..*self.request };

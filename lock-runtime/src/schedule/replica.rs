@@ -269,7 +269,7 @@ impl Replica {
                 self.options
             }
             Acquiring::Polling { since } if self.now().since(since) < MAX_POLLING => self.options,
-            Acquiring::Polling { .. } => self.options.waiting_forever(),
+            Acquiring::Polling { .. } => self.options.retry_forever(),
         };
         match self.candidate.acquire(&options).await {
             Ok(handle) => {

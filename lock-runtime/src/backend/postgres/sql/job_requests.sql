@@ -48,8 +48,7 @@ RETURNS text LANGUAGE sql AS $$
     THEN distributed_lock.get_value('job end ' || (request->>'namespace'), request->>'id') END
 $$;
 
--- Returns an object with the id of each job that equals the one before it in its group, and the id
--- of that one.
+-- Returns an object that maps the id of each coalesced call to the id of its job.
 CREATE OR REPLACE FUNCTION distributed_lock.coalesce_jobs(jobs jsonb, queue text)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -92,8 +91,14 @@ DECLARE
   other_groups text[];
 BEGIN
   -- A job that starts a group is stored as its first, so that its row is written only once.
+  -- From the inside out:
+  -- - `is_earliest`: the batch's first due job of its group
+  -- - `has_first`, only for that job: whether the group has a first job; NULL if it is empty
+  -- - `is_idle`: the group is empty, and has no overdue job
+  -- `OFFSET 0` keeps the planner from repeating a subquery for each use of its column.
   SELECT array_agg(is_earliest AND is_idle ORDER BY place), count(*) FILTER (WHERE is_earliest AND is_idle),
-    array_agg(id) FILTER (WHERE NOT is_due), array_agg(its_group) FILTER (WHERE is_earliest AND has_first IS NOT TRUE AND NOT is_idle)
+    array_agg(id) FILTER (WHERE NOT is_due),
+    array_agg(its_group) FILTER (WHERE is_earliest AND has_first IS NOT TRUE AND NOT is_idle)
   INTO firsts, leasable, scheduled, other_groups
   FROM (
     SELECT *, CASE WHEN is_earliest AND has_first IS NULL THEN
@@ -101,7 +106,6 @@ BEGIN
         AND position <= clock_us ORDER BY is_first DESC, position LIMIT 1) IS NULL
       ELSE false END AS is_idle
     FROM (
-      -- `has_first` is NULL for an empty group.
       SELECT *, CASE WHEN is_earliest THEN
         (SELECT is_first FROM job WHERE job_group = its_group ORDER BY is_first DESC LIMIT 1) END AS has_first
       FROM (

@@ -182,7 +182,8 @@ BEGIN
 END $$;
 
 -- Takes over up to `max_count` jobs that transactions have enqueued, and clears their `is_new`.
--- Returns true if more may follow, and some of these only wait behind others.
+-- Returns true if more jobs may be new, and fewer than `max_count` of these have become the first
+-- of their groups.
 CREATE OR REPLACE FUNCTION distributed_lock.admit_new(queue text, max_count integer, clock timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE

@@ -41,7 +41,7 @@ if is_known(representative) then
   return reply
 end
 
--- This usually saves a search for each job.
+-- If no job is overdue, no group needs to be searched for one.
 local has_overdue = redis.pcall('ZRANGEBYSCORE', SCHEDULED, '-inf', now, 'LIMIT', 0, 1)[1] ~= nil
 
 -- Returns the id and the digest of the group's last job, unless an overdue one comes after it.
@@ -136,7 +136,7 @@ for index, job in ipairs(added) do
   -- If the group has still more overdue jobs, this one joins it after them.
   local is_behind_overdue = has_overdue and not admit_overdue(job.group)
   if record.due > now or is_behind_overdue then
-    -- A job takes over a microsecond, so the times of the next batch are later.
+    -- Storing a job takes longer than a microsecond, so the next batch gets later times.
     local enqueued_us = clock[1] * 1000000 + clock[2] + index - 1
     record.first_due = record.due
     record.scheduled = string.format('%014.0f-%.0f %s', record.due, enqueued_us, job.id)

@@ -9,6 +9,10 @@
 -- - 'successor', its value, the microseconds that it has waited, the arguments of `waiter_at`
 -- - 'result', the record, its ttl in ms
 
+-- The replies for the kind 'result'.
+local OTHER_RESULT = 0
+local CACHED = 1
+
 -- Ends all holders, if the lock still has the claim's value.
 local function force_release(lock, claim, stay_ms, next_gap)
   claim.mode = nil
@@ -28,8 +32,7 @@ local function release_to_successor(lock, claim, stay_ms, next_gap)
   return pass_on(lock, claim, holds, stay_ms, next_gap)
 end
 
--- Also caches a result, even if the claim no longer holds the lock. Returns 0 if a different result
--- was cached first, else 1.
+-- Also caches a result, even if the claim no longer holds the lock. The first result stays.
 local function release_with_result(lock, claim, stay_ms, result_key)
   local record = ARGV[4]
   local ttl_ms = ARGV[5]
@@ -50,9 +53,9 @@ local function release_with_result(lock, claim, stay_ms, result_key)
   end
   pass_on(lock, claim, holds, stay_ms)
   if cached and cached ~= record then
-    return 0
+    return OTHER_RESULT
   end
-  return 1
+  return CACHED
 end
 
 local lock = read_lock(unpack(KEYS, 1, 4))

@@ -73,6 +73,7 @@ local function parse_entry(member, score)
     grant_ms = grant_ms,
     fences = fences,
     request_number = request_number,
+    -- This includes any fields of a later version, which `notify` leaves out.
     channel = channel,
   }
 end
