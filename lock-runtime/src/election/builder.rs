@@ -77,9 +77,9 @@ impl Election {
         self
     }
 
-    /// Sets the range of the random delay between the polls of a standby. Default: about 5 s while
-    /// it gets notifications, and otherwise 20 ms to 500 ms. A standby also polls when the leader's
-    /// ttl ends.
+    /// Sets the range of the delay between the polls of a standby. One that is told of every
+    /// release polls every `max`. Default: about 5 s while it gets notifications, and otherwise 20
+    /// ms to 500 ms. A standby also polls when the leader's ttl ends.
     ///
     /// ```
     /// use std::time::Duration;
@@ -134,7 +134,8 @@ impl Election {
     }
 
     /// Keeps the lock held for at least this long after a replica has become the leader, even if it
-    /// stops earlier. Default: the next leader starts at once.
+    /// stops earlier. Default: the next leader starts at once. If the leader is killed, the lock is
+    /// free when its ttl is over, even if this time is longer.
     ///
     /// ```
     /// use std::time::Duration;

@@ -108,8 +108,9 @@ impl Schedule {
         self
     }
 
-    /// Sets the range of the random delay between the attempts to acquire the lock while a replica
-    /// waits for it. Default: 20 ms to 500 ms. It does not affect the retries of a failed run.
+    /// Sets the range of the delay between the attempts to acquire the lock, once a holder that is
+    /// not a run has kept it busy for 10 s. Default: 20 ms to 500 ms. It affects neither the wait
+    /// for another replica's run, nor the retries of a failed run.
     ///
     /// ```
     /// use std::time::Duration;

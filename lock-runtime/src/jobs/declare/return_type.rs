@@ -29,7 +29,7 @@ use crate::jobs::id::JobId;
             your type, with `fn queued(id: lock_runtime::jobs::JobId) -> Self`"
 )]
 pub trait Queued {
-    /// Returns the value for a call that was enqueued under `id`. Its body has not run.
+    /// Returns the value for a call that was enqueued as the job `id`. Its body has not run.
     fn queued(id: JobId) -> Self;
 }
 
@@ -43,7 +43,7 @@ impl<T> Queued for Outcome<T> {
     }
 }
 
-/// The result of a call with `on_conflict = "queue"`: the value of the body, or an ID.
+/// The result of a call with `on_conflict = "queue"`: the value of the body, or the ID of its job.
 ///
 /// ```
 /// use lock_runtime::{LockError, distributed_lock};
@@ -82,7 +82,7 @@ impl<T> Outcome<T> {
         }
     }
 
-    /// Returns the ID, or `None` if the body ran.
+    /// Returns the job's ID, or `None` if the body ran.
     pub const fn id(&self) -> Option<JobId> {
         match self {
             Self::Done(_) => None,

@@ -20,9 +20,9 @@ use crate::manager::LockManager;
 
 /// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.
 ///
-/// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the job; otherwise
-/// the job is never enqueued. `coalesce` does not apply: the statement always adds a job.
-/// [`PreparedJob::new`] has an example.
+/// Run [`PreparedJob::SQL`] inside the transaction, or [`PreparedJob::SQL_ALL`] for many jobs. If
+/// it commits, a worker runs the job; otherwise the job is never enqueued. `coalesce` does not
+/// apply: the statement always adds a job. [`PreparedJob::new`] has an example.
 #[derive(Clone)]
 #[must_use = "the job is not enqueued until `PreparedJob::SQL` runs in a transaction"]
 pub struct PreparedJob {
