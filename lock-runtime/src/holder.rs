@@ -255,7 +255,12 @@ fn mode_of(value: &[u8]) -> Option<&[u8]> {
     let since = fields.next()?;
     let mode = fields.next()?;
     let is_reserved = value.ends_with(b"\t-next");
-    if is_number(since) && (mode == b"shared" || is_number(mode)) && !is_reserved {
+    // With more fields, the value could also be that of another library.
+    let is_foreign = fields.next().is_some()
+        && value
+            .get(..36)
+            .is_none_or(|token| Uuid::try_parse_ascii(token).is_err());
+    if is_number(since) && (mode == b"shared" || is_number(mode)) && !is_reserved && !is_foreign {
         Some(mode)
     } else {
         None
@@ -525,7 +530,7 @@ mod tests {
             ("\t3\t7", true, Some(3)),
             ("\t3\tlater\t-next", false, None),
         ] {
-            let value = format!("token owner\tpack\t1700000000000{tail}");
+            let value = format!("{} owner\tpack\t1700000000000{tail}", Uuid::nil());
             assert_eq!(
                 (is_shared(value.as_bytes()), permits_of(&value)),
                 (shared, permits),

@@ -114,6 +114,17 @@ async fn holder_and_waiter_with_unknown_fields_keep_their_turns() {
 }
 
 #[tokio::test]
+async fn value_of_another_library_with_many_fields_is_no_semaphore() {
+    let fixture = Fixture::redis().await;
+    fixture
+        .server()
+        .unwrap()
+        .cli(&["SET", "lock:printers", "host\tjob\t1700\t42\tmore"]);
+    let permit = fixture.manager().lock("printers").permits(2).try_acquire().await;
+    assert!(permit.unwrap().is_none());
+}
+
+#[tokio::test]
 async fn lock_that_is_reserved_for_reader_with_unknown_fields_has_no_holder() {
     let fixture = Fixture::redis().await;
     let reader = KEYS.items().find(|command| command[1] == "lock:prices").unwrap();

@@ -25,7 +25,11 @@ end
 -- Returns 'shared', a semaphore's permit count, or nil for an exclusive or reserved lock.
 local function mode_of(value)
   local field, tab = string.match(value, '^[^\t]*\t[^\t]*\t%d+\t([^\t]+)(\t?)')
-  if not field or (tab ~= '' and has_flag(value, RESERVED_FLAG)) then
+  if not field then
+    return nil
+  end
+  -- With more fields, the value could also be that of another library.
+  if tab ~= '' and (has_flag(value, RESERVED_FLAG) or not string.find(value, '^%x+%-%x+%-%x+%-%x+%-%x+ ')) then
     return nil
   end
   if field == 'shared' or not string.find(field, '%D') then
