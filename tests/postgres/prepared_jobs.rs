@@ -276,3 +276,22 @@ async fn array_of_jobs_runs_in_its_order_only_if_it_commits() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn delayed_job_overtakes_no_earlier_job_of_its_array() {
+    let fixture = Fixture::postgres().await;
+    let prepare = || PreparedJob::new(send(fixture.manager(), &Sent::default(), 1, String::new())).unwrap();
+    let mut jobs: Vec<_> = std::iter::repeat_with(prepare).take(3_000).collect();
+    jobs.push(prepare().delay(Duration::from_millis(1)));
+    let values: Vec<_> = jobs.iter().map(PreparedJob::value).collect();
+    let client = session(fixture.url(), "").await;
+    client
+        .query_typed(PreparedJob::SQL_ALL, &[(&values, Type::TEXT_ARRAY)])
+        .await
+        .unwrap();
+    let last = fixture
+        .database()
+        .unwrap()
+        .sql("SELECT id FROM distributed_lock.job ORDER BY position DESC LIMIT 1");
+    assert_eq!(last, jobs[3_000].id().to_string());
+}

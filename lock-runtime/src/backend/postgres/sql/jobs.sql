@@ -45,13 +45,14 @@ AS $$ SELECT CASE WHEN after_ms > 0 OR at_ms > 0
 -- namespace. `firsts` says for each job whether it is the first of its group. If that array is
 -- NULL, the jobs are `is_new`, and a poll decides.
 --
--- Each job is dated a microsecond after the one before. Storing it takes longer, so later jobs get
--- later times.
+-- Each job is dated a microsecond after the one before, and its delay counts from then. Storing it
+-- takes longer, so later jobs get later times.
 CREATE OR REPLACE FUNCTION distributed_lock.insert_jobs(
   jobs jsonb, queue text, firsts boolean[], clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   first_position bigint := distributed_lock.next_position();
+  started timestamptz := clock_timestamp();
 BEGIN
   -- Not `setval`, which could undo what another transaction has drawn.
   IF jobs->1 IS NOT NULL THEN
@@ -67,7 +68,8 @@ BEGIN
     payload, clock + (place - 1) * interval '1 us', due, due, due, delay_ms, attempts, digest
   FROM (
     SELECT id, coalesce(namespace, queue) AS namespace, key, payload, delay_ms, attempts, digest,
-      ordinality AS place, distributed_lock.due_time(after_ms, at_ms, digest, clock) AS due
+      ordinality AS place, distributed_lock.due_time(after_ms, at_ms, digest,
+        CASE WHEN after_ms > 0 THEN started + (ordinality - 1) * interval '1 us' ELSE clock END) AS due
     FROM ROWS FROM (jsonb_to_recordset(jobs) AS (id uuid, namespace text, key text, payload text,
       digest text, delay_ms bigint, attempts bigint, after_ms bigint, at_ms bigint)) WITH ORDINALITY
     OFFSET 0) given;
