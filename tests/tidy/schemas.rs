@@ -30,7 +30,7 @@ const POSTGRES: &[(u32, &str)] = &[
     (34, "c494c6095c064481"),
     (35, "ec102842ced05db4"),
     (36, "2070e51070eedd18"),
-    (37, "4c037573be890b2e"),
+    (37, "a520febe1ce4a20f"),
 ];
 const MYSQL: &[(u32, &str)] = &[(1, "f9b5badd664cb8d5")];
 

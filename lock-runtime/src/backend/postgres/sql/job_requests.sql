@@ -84,37 +84,35 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.add_jobs(jobs jsonb, queue text, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  clock_us bigint := epoch_us(clock);
-  firsts boolean[];
-  leasable bigint;
+  given record;
+  last_group text;
+  has_first boolean;
+  firsts boolean[] := array_fill(false, ARRAY[jsonb_array_length(jobs)]);
+  leasable bigint := 0;
   scheduled uuid[];
   other_groups text[];
 BEGIN
-  -- A job that starts a group is stored as its first, so that its row is written only once.
-  -- From the inside out:
-  -- - `is_earliest`: the batch's first due job of its group
-  -- - `has_first`, only for that job: whether the group has a first job; NULL if it is empty
-  -- - `is_idle`: the group is empty, and has no overdue job
-  -- `OFFSET 0` keeps the planner from repeating a subquery for each use of its column.
-  SELECT array_agg(is_earliest AND is_idle ORDER BY place), count(*) FILTER (WHERE is_earliest AND is_idle),
-    array_agg(id) FILTER (WHERE NOT is_due),
-    array_agg(its_group) FILTER (WHERE is_earliest AND has_first IS NOT TRUE AND NOT is_idle)
-  INTO firsts, leasable, scheduled, other_groups
-  FROM (
-    SELECT *, CASE WHEN is_earliest AND has_first IS NULL THEN
-      (SELECT position FROM job WHERE job_group = 'scheduled ' || its_group AND NOT is_first
-        AND position <= clock_us ORDER BY is_first DESC, position LIMIT 1) IS NULL
-      ELSE false END AS is_idle
-    FROM (
-      SELECT *, CASE WHEN is_earliest THEN
-        (SELECT is_first FROM job WHERE job_group = its_group ORDER BY is_first DESC LIMIT 1) END AS has_first
-      FROM (
-        SELECT id, ordinality AS place, is_due, group_name(queue, queue || key) AS its_group,
-          is_due AND row_number() OVER (PARTITION BY key COLLATE "C", is_due ORDER BY ordinality) = 1 AS is_earliest
-        FROM ROWS FROM (jsonb_to_recordset(jobs) AS (id uuid, key text, after_ms bigint, at_ms bigint)) WITH ORDINALITY,
-          LATERAL (SELECT due_time(after_ms, at_ms, NULL, clock) <= clock AS is_due) timing) given
-      OFFSET 0) with_group
-    OFFSET 0) planned;
+  FOR given IN
+    SELECT id, ordinality AS place, group_name(queue, queue || key) AS job_group,
+      due_time(after_ms, at_ms, NULL, clock) <= clock AS is_due
+    FROM ROWS FROM (jsonb_to_recordset(jobs) AS (id uuid, key text, after_ms bigint, at_ms bigint)) WITH ORDINALITY
+    ORDER BY key COLLATE "C", ordinality
+  LOOP
+    IF NOT given.is_due THEN
+      scheduled := scheduled || given.id;
+    ELSIF given.job_group IS DISTINCT FROM last_group THEN
+      last_group := given.job_group;
+      SELECT is_first INTO has_first FROM job WHERE job_group = last_group ORDER BY is_first DESC LIMIT 1;
+      CONTINUE WHEN has_first;
+      IF NOT FOUND AND first_overdue(last_group) IS NULL THEN
+        -- A job that starts a group is stored as its first, so that its row is written only once.
+        firsts[given.place] := true;
+        leasable := leasable + 1;
+      ELSE
+        other_groups := other_groups || last_group;
+      END IF;
+    END IF;
+  END LOOP;
   PERFORM insert_jobs(jobs, queue, firsts, clock);
   PERFORM count_and_announce(queue, cardinality(firsts), scheduled, leasable + promote_all(other_groups, clock));
 END $$;
