@@ -8,7 +8,8 @@ local function release_holder(lock, queue, holders, value)
   end
   -- The holder set may be left over from a deleted lock.
   local held = redis.pcall('GET', lock)
-  if type(held) ~= 'string' or not mode_of(held) then
+  local is_shared = held == value or (type(held) == 'string' and mode_of(held))
+  if not is_shared then
     return false
   end
   local now = server_ms()
