@@ -232,9 +232,10 @@ async fn old_snapshot_causes_warning_but_no_long_scan() {
     const USES: u32 = 50_000;
     let (traces, server) = (lock_tests::traces::Traces::of_process(), PostgresServer::start());
     let locks = connect(&server.url()).await;
+    // A transaction causes no warning in its first second.
     let _snapshot = session(
         &server.url(),
-        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM pg_class",
+        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_sleep(1)",
     )
     .await;
     for _ in 0..2 {
