@@ -9,10 +9,12 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 
+use self::bandwidth::Bandwidth;
 use self::link::connection;
 use self::trigger::{Fault, Swallow, Trigger};
 use crate::{Server, eventually_blocking};
 
+mod bandwidth;
 mod link;
 mod notifications;
 mod trigger;
@@ -45,6 +47,8 @@ struct Shared {
     /// How many connections were closed immediately.
     refused: AtomicUsize,
     requests: Mutex<RequestLog>,
+    upload: Bandwidth,
+    download: Bandwidth,
 }
 
 /// The bytes that the clients sent, with one entry for each read.
@@ -117,6 +121,8 @@ impl Proxy {
             accepted: AtomicUsize::new(0),
             refused: AtomicUsize::new(0),
             requests: Mutex::default(),
+            upload: Bandwidth::default(),
+            download: Bandwidth::default(),
         });
         let (address, bound) = std::sync::mpsc::channel();
         let here = Arc::clone(&shared);
@@ -161,6 +167,12 @@ impl Proxy {
     /// trip, as TCP's handshake does.
     pub fn set_rtt(&self, rtt: Duration) {
         self.rules().rtt = rtt;
+    }
+
+    /// Limits each direction to this many bits a second, which all connections share fairly.
+    pub fn set_bandwidth(&self, bits_per_second: u32) {
+        self.shared.upload.set(bits_per_second);
+        self.shared.download.set(bits_per_second);
     }
 
     /// Replaces a bulk string in replies. Only for short replies in UTF-8, which arrive in one

@@ -10,6 +10,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::Instant;
 
 use super::Shared;
+use super::bandwidth::Bandwidth;
 use super::notifications::NotificationFilter;
 use super::trigger::Fault;
 
@@ -75,7 +76,7 @@ async fn requests(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, 
                 Some(Fault::FreezeBefore) => shared.until_let_through(link.number).await,
                 None => {}
             }
-            write(&mut to, &request).await;
+            write(&mut to, &request, &shared.upload).await;
         }
     };
     tokio::select! {
@@ -120,7 +121,7 @@ async fn replies(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, s
     let deliver = async {
         while let Some(reply) = arrive(in_flight.recv().await).await {
             shared.until_thawed(link.number).await;
-            write(&mut to, &reply).await;
+            write(&mut to, &reply, &shared.download).await;
         }
     };
     tokio::select! {
@@ -135,10 +136,14 @@ async fn read<'a>(from: &mut OwnedReadHalf, buffer: &'a mut [u8]) -> Option<&'a 
     (length > 0).then(|| &buffer[..length])
 }
 
-async fn write(to: &mut OwnedWriteHalf, bytes: &[u8]) {
-    // Ignore the error, because the closed peer's last bytes may still be in flight. The other
-    // direction delivers them, and then ends the connection.
-    let _peer_has_closed = to.write_all(bytes).await;
+async fn write(to: &mut OwnedWriteHalf, mut bytes: &[u8], bandwidth: &Bandwidth) {
+    while !bytes.is_empty() {
+        let (passed, rest) = bytes.split_at(bandwidth.pass(bytes).await);
+        // Ignore the error, because the closed peer's last bytes may still be in flight. The other
+        // direction delivers them, and then ends the connection.
+        let _peer_has_closed = to.write_all(passed).await;
+        bytes = rest;
+    }
 }
 
 /// Waits for the time at which the next bytes arrive. `None` is the end of the stream.
