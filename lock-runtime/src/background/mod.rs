@@ -4,6 +4,7 @@
 pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod fork;
+pub(crate) mod hedge;
 pub(crate) mod join_all;
 pub(crate) mod latency;
 pub(crate) mod log_throttle;

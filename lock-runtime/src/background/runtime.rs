@@ -252,6 +252,13 @@ impl RuntimeRef {
         reply
     }
 
+    /// Returns after how long a login counts as hanging. It takes up to eight round trips.
+    #[cfg(any(feature = "redis", feature = "postgres"))]
+    pub(crate) fn login_hedge_delay(&self) -> Duration {
+        let latency = self.get().map(|runtime| runtime.latency.get()).unwrap_or_default();
+        super::hedge::HEDGE_DELAY.max(latency.min(super::latency::MAX_ROUND_TRIP) * 9)
+    }
+
     /// Returns the runtime, unless it has ended or not started yet.
     pub(crate) fn get(&self) -> Option<Arc<BackgroundRuntime>> {
         self.0.get()?.upgrade()

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::Shared;
-use tokio::time::{Instant, timeout};
+use futures_util::future::{Shared, join};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::BoxFuture;
+use crate::background::hedge::{HEDGE_DELAY, hedged};
 use crate::sync::Mutex;
 
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,6 +57,8 @@ impl Invocation {
 pub(crate) struct Credentials {
     callback: Arc<Callback>,
     last: Arc<Mutex<Option<Invocation>>>,
+    /// See [`distrust_running_call`](Self::distrust_running_call).
+    distrusted: Arc<Notify>,
 }
 
 /// Why the callback returned no credentials. The message contains no password, unless the callback
@@ -86,6 +90,7 @@ impl Credentials {
                 Box::pin(async { login.await.map(|(user, password)| (user.into(), password.into())) })
             }),
             last: Arc::default(),
+            distrusted: Arc::default(),
         }
     }
 
@@ -107,19 +112,21 @@ impl Credentials {
         }
     }
 
+    /// Lets a second call of the callback start beside one that has run for a second. Otherwise
+    /// one call that hangs would look like an outage.
+    pub(crate) fn distrust_running_call(&self) {
+        self.distrusted.notify_waiters();
+    }
+
     fn call(&self) -> Invocation {
         let callback = Arc::clone(&self.callback);
         let started = Instant::now();
+        let distrusted = Arc::clone(&self.distrusted);
         let answer = async move {
-            // Run the callback in its own task, so that a panic ends only that task.
-            let task = AbortOnDropHandle::new(tokio::spawn(async move { callback().await }));
-            let login = match timeout(CALLBACK_TIMEOUT, task).await {
-                Ok(Ok(login)) => login.map_err(|error| CredentialsError::Failed(error.into())),
-                Ok(Err(_)) => Err(CredentialsError::Panicked),
-                Err(_) => Err(CredentialsError::Timeout),
-            };
+            let pause = || join(distrusted.notified(), sleep(HEDGE_DELAY)).map(drop);
+            let login = timeout(CALLBACK_TIMEOUT, hedged(pause, || run(Arc::clone(&callback)))).await;
             Answer {
-                login,
+                login: login.unwrap_or(Err(CredentialsError::Timeout)),
                 arrived: Instant::now(),
             }
         };
@@ -133,12 +140,18 @@ impl Credentials {
     }
 }
 
+/// Runs the callback in its own task, so that a panic ends only that task.
+async fn run(callback: Arc<Callback>) -> Result<Login, CredentialsError> {
+    let task = AbortOnDropHandle::new(tokio::spawn(async move { callback().await }));
+    let login = task.await.map_err(|_| CredentialsError::Panicked)?;
+    login.map_err(|error| CredentialsError::Failed(error.into()))
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures_util::future::join_all;
-    use tokio::time::sleep;
 
     use super::*;
 

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::Shared;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::BoxFuture;
+use crate::background::hedge::{HEDGE_DELAY, hedged};
 use crate::sync::Mutex;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,7 +83,12 @@ impl Resolver {
 
     fn start(&self, host: &str) -> Lookup {
         let began = Instant::now();
-        let found = (self.look_up)(host.to_owned());
+        let look_up = self.look_up;
+        let host = host.to_owned();
+        // The system repeats a lost packet only after 5 s. Each pause doubles the time so far,
+        // because a lookup occupies a thread until it ends.
+        let pause = move || sleep(began.elapsed().max(HEDGE_DELAY));
+        let found = hedged(pause, move || look_up(host.clone()));
         let answer = async move {
             let addresses = match timeout(LOOKUP_TIMEOUT, found).await {
                 Ok(Ok(addresses)) if addresses.is_empty() => {
@@ -129,8 +135,6 @@ impl Resolver {
 mod tests {
     use std::sync::atomic::{AtomicU16, Ordering};
 
-    use tokio::time::sleep;
-
     use super::*;
 
     /// A host's name is the milliseconds that its lookup takes. Each answer has another port.
@@ -167,6 +171,22 @@ mod tests {
             sleep(Duration::from_secs(seconds)).await;
             assert_eq!(resolver.resolve(host).await.unwrap() == first, is_kept, "{host}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_packet_delays_lookup_by_one_second() {
+        static LOOKUPS: AtomicU16 = AtomicU16::new(0);
+        let resolver = Resolver::with(|_| {
+            Box::pin(async {
+                if LOOKUPS.fetch_add(1, Ordering::Relaxed) == 0 {
+                    sleep(Duration::from_secs(5)).await;
+                }
+                Ok(vec![([127, 0, 0, 1], 0).into()])
+            })
+        });
+        let began = Instant::now();
+        resolver.resolve("redis").await.unwrap();
+        assert_eq!(began.elapsed(), Duration::from_secs(1));
     }
 
     #[tokio::test(start_paused = true)]

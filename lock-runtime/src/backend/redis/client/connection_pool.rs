@@ -29,6 +29,7 @@ use super::{url, version};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
+use crate::background::hedge::hedged;
 use crate::background::latency::{MAX_STALL_TIMEOUT, STALL_GRACE};
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::sync::Mutex;
@@ -178,13 +179,14 @@ impl ConnectionsShared {
         // Read the epoch first, so that a failover during the lookup marks this connection as
         // outdated.
         let failover_epoch = self.epoch();
-        let open = async {
+        let attempt = || async {
             let endpoint = self.locator.endpoint().await.map_err(url::explain_missing_server)?;
             let explain = |failure| url::explain_connect_failure(failure, &endpoint);
             let opened = endpoint.open().await.map_err(explain)?;
             let checked = self.check_server(&endpoint, opened, failover_epoch).await;
             checked.map_err(explain)
         };
+        let open = hedged(|| sleep(self.background.login_hedge_delay()), attempt);
         // Both branches are cancel safe.
         let result = tokio::select! {
             biased;
