@@ -145,6 +145,20 @@ async fn primary_that_hangs_is_replaced_and_comes_back_gets_no_job() {
 }
 
 #[tokio::test]
+async fn former_primary_that_returns_is_not_used_while_current_one_is_full() {
+    let (old, new) = (with_schema().await, PostgresServer::start());
+    let returning = Proxy::to_port(CLOSED);
+    let locks = connect(&with_host(&new.url(), returning.port())).await;
+    let other = connect(&new.url()).await;
+    let _held = hold(&other, "a").await;
+    new.sql("ALTER ROLE shop CONNECTION LIMIT 0");
+    returning.lead_to_port(old.port());
+    locks.queue().enqueue(report(&locks)).await.unwrap();
+    assert_eq!([old.sql(JOBS), new.sql(JOBS)], ["0", "1"]);
+    assert!(is_taken(&locks, "a").await);
+}
+
+#[tokio::test]
 async fn late_login_to_former_primary_is_not_used() {
     let (old, new) = (PostgresServer::start(), with_schema().await);
     let proxy = Proxy::to_port(old.port());

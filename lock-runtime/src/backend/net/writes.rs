@@ -1,4 +1,5 @@
-//! Detects when a request has been written to its socket. `tokio-postgres` does not report this.
+//! Detects when a request has been written to its socket. `tokio-postgres` does not report this,
+//! nor that a reply is arriving.
 //!
 //! A connection's driver writes all queued requests whenever it is polled, unless the socket is
 //! full. So a request has been written after the first poll in which no write was blocked.
@@ -7,7 +8,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -22,6 +23,7 @@ pub(crate) struct Writes {
     waiting: Mutex<Vec<Arc<Written>>>,
     /// True if a write was blocked during the driver's current poll.
     is_blocked: AtomicBool,
+    bytes_read: AtomicU64,
 }
 
 impl Writes {
@@ -61,6 +63,11 @@ impl Writes {
         .await;
     }
 
+    /// Returns how many bytes the stream has brought, also of a reply that is not complete.
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.bytes_read.load(Ordering::Relaxed)
+    }
+
     /// Records that bytes are left to write after the driver's current poll.
     pub(crate) fn record_blocked(&self) {
         self.is_blocked.store(true, Ordering::Relaxed);
@@ -81,7 +88,11 @@ struct Watched {
 
 impl AsyncRead for Watched {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let before = buffer.filled().len();
+        let poll = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        let read = buffer.filled().len() - before;
+        self.writes.bytes_read.fetch_add(read as u64, Ordering::Relaxed);
+        poll
     }
 }
 

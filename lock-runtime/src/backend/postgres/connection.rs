@@ -3,7 +3,7 @@
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::{try_join, try_join_all};
@@ -60,7 +60,7 @@ const CHECK_SERVER: &str = "SELECT CASE
 
 /// A connection to the primary. Closed on drop.
 pub(super) struct Connection {
-    pub(super) client: Client,
+    pub(super) client: Arc<Client>,
     /// True if any version of the schema existed at login.
     pub(super) had_schema: bool,
     /// True if there is a pooler between this client and the server.
@@ -163,7 +163,7 @@ impl Connection {
             server_start: row.try_get(4).map_err(classify)?,
             process,
             prepared: OnceLock::new(),
-            client,
+            client: Arc::new(client),
             endpoint: endpoint.clone(),
             writes,
             topics: Arc::clone(topics),
@@ -173,6 +173,17 @@ impl Connection {
             probe,
             probed,
         })
+    }
+
+    pub(super) fn bytes_read(&self) -> u64 {
+        self.writes.bytes_read()
+    }
+
+    pub(super) fn handle(&self) -> ConnectionHandle {
+        ConnectionHandle {
+            client: Arc::downgrade(&self.client),
+            closed: self.closed.clone(),
+        }
     }
 
     /// Prepares [`STATEMENTS`] and applies the session settings once, so that [`run`](Self::run)
@@ -310,6 +321,29 @@ impl Connection {
             Some(())
         };
         tokio::spawn(timeout(REPLY_TIMEOUT, cancel_all).map(drop))
+    }
+}
+
+/// Refers to a [`Connection`], without keeping it open.
+#[derive(Clone)]
+pub(super) struct ConnectionHandle {
+    client: Weak<Client>,
+    pub(super) closed: CancellationToken,
+}
+
+impl ConnectionHandle {
+    /// Returns true if the connection still leads to the server that started then, and can store
+    /// locks there. Has no timeout.
+    pub(super) async fn reaches_primary(&self, server_start: SystemTime) -> bool {
+        let client = match self.client.upgrade() {
+            Some(client) if !self.closed.is_cancelled() => client,
+            Some(_) | None => return false,
+        };
+        let Ok(row) = query_primary(&client, &self.closed, CHECK_SERVER, &[]).await else {
+            return false;
+        };
+        let is_usable = matches!(row.try_get::<_, Option<&str>>(0), Ok(None));
+        is_usable && row.try_get(4).is_ok_and(|start: SystemTime| start == server_start)
     }
 }
 

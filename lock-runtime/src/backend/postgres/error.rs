@@ -116,12 +116,14 @@ impl Refusal<'_> {
     }
 
     fn is_mistake_behind_pgbouncer(self) -> bool {
-        const MISTAKES: [&str; 7] = [
+        const MISTAKES: [&str; 9] = [
+            "bouncer config error",
             "does not exist",
             "login rejected",
             "no such user",
             "not permitted to log in",
             "pg_hba.conf",
+            "server login failed",
             "SSL required",
             "unsupported startup parameter",
         ];
@@ -433,6 +435,8 @@ mod tests {
             (pgbouncer("server conn crashed?"),                                  Transient, Unreachable, None),
             (pgbouncer("SSL required"),                                          Transient, No,          None),
             (pgbouncer("login rejected"),                                        Transient, No,          None),
+            (pgbouncer("server login failed: wrong password type"),              Transient, No,          None),
+            (pgbouncer("bouncer config error"),                                  Transient, No,          None),
             (pgbouncer("no such user"),                                          Transient, No,          None),
             (pgbouncer("no pg_hba.conf entry for host"),                         Transient, No,          None),
             (pgbouncer("role \"shop\" does not exist"),                          Transient, No,          None),

@@ -6,9 +6,8 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
 
-use super::connection::Connection;
+use super::connection::{Connection, ConnectionHandle};
 use super::endpoint::Endpoint;
 use super::error::{is_server_full, no_reply, wrong_part};
 use super::subscriptions::Subscriptions;
@@ -43,14 +42,15 @@ pub(super) struct Hosts {
 struct Primary {
     /// Its [`Connection::server_start`], or `None` before the first login.
     start: Option<SystemTime>,
-    /// The [`Connection::closed`] of each connection to it.
-    connections: Vec<CancellationToken>,
+    connections: Vec<ConnectionHandle>,
+    /// The listener's connection, if that was made with another URL. It takes no requests.
+    listener: Option<ConnectionHandle>,
 }
 
 impl Primary {
     fn add(&mut self, connection: &Connection) {
-        self.connections.retain(|other| !other.is_cancelled());
-        self.connections.push(connection.closed.clone());
+        self.connections.retain(|other| !other.closed.is_cancelled());
+        self.connections.push(connection.handle());
     }
 }
 
@@ -91,8 +91,26 @@ impl Hosts {
         }
         let first = self.first_primary(&mut answers).await?;
         let connection = self.only_primary(first, &mut answers).await?;
+        if self.has_other_working_primary(&connection).await {
+            return Err(beside_working_primary(&connection));
+        }
         self.adopt(&connection, primary_before)?;
         Ok(connection)
+    }
+
+    /// Returns true if `connection` leads to another server than the open ones, and one of those
+    /// works. A login does not show that: the current primary may only be full, while a former one
+    /// has come back.
+    async fn has_other_working_primary(&self, connection: &Connection) -> bool {
+        let (start, open) = {
+            let primary = self.primary.lock();
+            match primary.start {
+                Some(start) if start != connection.server_start => (start, primary.connections.clone()),
+                Some(_) | None => return false,
+            }
+        };
+        let checks: FuturesUnordered<_> = open.iter().map(|open| open.reaches_primary(start)).collect();
+        timeout(SECOND_PRIMARY_TIMEOUT, checks.any(std::future::ready)).await == Ok(true)
     }
 
     /// Makes the server of `connection` the primary, and closes all connections to the former one.
@@ -105,8 +123,8 @@ impl Hosts {
                 return Err(replaced_during_login(connection));
             }
             primary.start = Some(connection.server_start);
-            for former in primary.connections.drain(..) {
-                former.cancel();
+            for former in primary.listener.take().into_iter().chain(primary.connections.drain(..)) {
+                former.closed.cancel();
             }
         }
         primary.add(connection);
@@ -115,7 +133,7 @@ impl Hosts {
 
     /// Closes a connection that was made with another URL when these hosts have another primary.
     pub(super) fn close_with_primary(&self, connection: &Connection) {
-        self.primary.lock().add(connection);
+        self.primary.lock().listener = Some(connection.handle());
     }
 
     /// Records how a login has ended that did not time out. `failure` is `None` after a success.
@@ -230,6 +248,17 @@ fn two_primaries(first: &Connection, second: &Connection) -> BackendError {
             "the PostgreSQL servers at {} and {} are both primaries, so each would grant the same lock; stop the one that \
          a failover has replaced, or remove it from the URL",
             first.endpoint, second.endpoint
+        ),
+    )
+}
+
+fn beside_working_primary(connection: &Connection) -> BackendError {
+    BackendError::transient(
+        Away::Refusing,
+        format!(
+            "the PostgreSQL server at {} and the one that this manager uses are both primaries, so each would grant the \
+             same lock; stop the one that a failover has replaced",
+            connection.endpoint
         ),
     )
 }

@@ -29,11 +29,7 @@ impl StatementId {
     pub(super) fn accept(self, reply: Result<Row, Error>, closed: &CancellationToken) -> BackendResult<Row> {
         let failure = match reply {
             Ok(row) if self.is_in(&row) => return Ok(row),
-            Ok(_) => BackendError::unknown(
-                Away::No,
-                "PostgreSQL's reply was for another statement, so the connection was closed; update the pooler or \
-                 proxy in front of the server",
-            ),
+            Ok(_) => stray_reply(),
             Err(error) if error.as_db_error().is_some() => return Err(self.refusal(error, closed)),
             // A stray reply of another shape is an error of the protocol.
             Err(error) => classify(error),
@@ -43,12 +39,13 @@ impl StatementId {
     }
 
     /// An error without this id may be another statement's, so it does not show that this one was
-    /// rolled back. Without any id it closes no session, because most are the statement's own.
+    /// rolled back. Without any id, the pool decides: most are the statement's own.
     fn refusal(self, error: Error, closed: &CancellationToken) -> BackendError {
         let named = error.as_db_error().and_then(DbError::where_).and_then(id_in_context);
         let is_named = named == Some(self.0);
         if named.is_some() && !is_named {
             closed.cancel();
+            return stray_reply();
         }
         let mut failure = classify(error);
         if !is_named {
@@ -61,6 +58,14 @@ impl StatementId {
         let last = row.len().saturating_sub(1);
         row.try_get(last).is_ok_and(|id: i64| id == self.0)
     }
+}
+
+fn stray_reply() -> BackendError {
+    BackendError::unknown(
+        Away::No,
+        "PostgreSQL's reply was for another statement, so the connection was closed; update the pooler or proxy in \
+         front of the server",
+    )
 }
 
 /// Finds the comment that `run` puts into the statement that runs its requests.
