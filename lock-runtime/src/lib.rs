@@ -65,6 +65,8 @@ pub mod guide;
 mod hold;
 mod holder;
 #[cfg(feature = "queue")]
+mod job_id;
+#[cfg(feature = "queue")]
 mod job_settings;
 #[cfg(feature = "queue")]
 pub mod jobs;

@@ -1,5 +1,7 @@
 //! What is no outage, and so lets no call with `on_unavailable = "run"` go on without its lock.
 
+use std::future::pending;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -150,6 +152,60 @@ async fn dead_connection_is_no_outage(backend: Backend) {
     }
 }
 
+#[on_each_server]
+#[tokio::test]
+async fn brief_cut_or_one_step_of_login_that_hangs_is_no_outage(backend: Backend) {
+    let server = backend.start();
+    let holder = LockManager::connect(server.url()).await.unwrap();
+    let _held = holder.lock("held").ttl(LONG).acquire().await.unwrap();
+    let proxy = Proxy::to(&*server);
+    // On a busy machine, each of these faults can last long enough for an outage.
+    let has_conflict = async |builder: LockManagerBuilder| {
+        let locks = builder.connect_lazy().unwrap();
+        optional(&locks, &["held"])
+            .await
+            .is_err_and(|error| error.is_conflict())
+    };
+
+    eventually("a conflict after a cut", TIMEOUT, async || {
+        proxy.refuse(true);
+        let ends = async {
+            tokio::time::sleep(ms(300)).await;
+            proxy.refuse(false);
+        };
+        tokio::join!(has_conflict(impatient(&proxy.url())), ends).0
+    })
+    .await;
+
+    eventually("a conflict after a login that hangs", TIMEOUT, async || {
+        proxy.freeze();
+        let connections = proxy.connections();
+        let only_first_hangs = async {
+            eventually("a login", TIMEOUT, async || proxy.connections() > connections).await;
+            proxy.hold_back();
+            proxy.thaw();
+        };
+        tokio::join!(has_conflict(impatient(&proxy.url())), only_first_hangs).0
+    })
+    .await;
+
+    let user = if backend == Backend::Redis { "default" } else { "shop" };
+    eventually("a conflict after a callback that hangs", TIMEOUT, async || {
+        let has_hung = AtomicBool::new(false);
+        let hangs_once = move || {
+            let hangs = !has_hung.swap(true, Ordering::Relaxed);
+            async move {
+                if hangs {
+                    pending::<()>().await;
+                }
+                Ok((user, "any"))
+            }
+        };
+        has_conflict(impatient(&server.url()).credentials(hangs_once)).await
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn dead_cluster_node_unlocks_no_key_of_another_node() {
     let cluster = ClusterGroup::behind_proxies();
@@ -194,9 +250,18 @@ async fn own_backlog_is_no_outage() {
     let locks = builder.connect().await.unwrap();
     proxy.set_rtt(ms(250));
     let call = async |number: u32| optional(&locks, &[&number.to_string()]).await;
-    let calls = at_rate(400, 1_600, call).await;
+    let calls = at_rate(1_000, 3_000, call).await;
     assert!(calls.iter().any(|call| call.output.is_err()), "there was no backlog");
     assert!(!calls.iter().any(|call| matches!(call.output, Ok(false))));
+}
+
+#[tokio::test]
+async fn pooler_that_cannot_log_in_stays_error() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::to(&server);
+    // It has no user with which it could look this one up.
+    pooler.admin("SET auth_type = 'any'");
+    assert_calls_fail(impatient(&pooler.url()), "bouncer config error").await;
 }
 
 #[tokio::test]

@@ -1,14 +1,16 @@
 //! `Queue::enqueue_all`. The backends' conformance suite has the rules for one batch.
 
+use futures_util::future::{join_all, poll_immediate};
 use lock_runtime::jobs::JobState;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::LONG;
 use lock_tests::{
-    Backend, Fixture, Proxy, Server, TIMEOUT, Topology, each_backend, eventually, on_each_server, poll_until,
+    Backend, Fixture, Proxy, SOON, Server, TIMEOUT, Topology, each_backend, eventually, on_each_server, poll_until,
+    within,
 };
 
 use crate::functions::{rebuild, ship};
-use crate::support::{Action, Shop, ShopError, counts, get_job, ms, until_done};
+use crate::support::{Action, Shop, ShopError, UNAVAILABLE_WITHIN, counts, get_job, ms, until_done};
 
 /// Returns a call for each of `count` orders.
 fn orders(
@@ -33,7 +35,7 @@ async fn behind_proxy(server: &dyn Server) -> (Proxy, LockManager, LockManager) 
 async fn jobs_of_a_key_run_in_the_order_of_a_list_of_several_batches() {
     each_backend(async |fixture| {
         let (locks, shop) = (fixture.manager(), Shop::new(fixture.manager()));
-        // Four of them make a batch.
+        // Two of them make a batch.
         let name = |number: usize| format!("{number:0>250}").repeat(1_000);
         let calls = (0..10).map(|number| ship(&shop, 7, name(number), Action::Succeed));
         let ids = locks.queue().enqueue_all(calls).await.unwrap();
@@ -99,6 +101,9 @@ async fn full_queue_keeps_earlier_batches_and_says_how_many_jobs_they_have() {
         for part in ["has 101 calls", "the first 1000 jobs"] {
             assert!(error.to_string().contains(part), "{error}");
         }
+        assert_eq!((error.enqueued_jobs().len(), error.jobs_in_doubt()), (1_000, 0));
+        let last = get_job(&locks, error.enqueued_jobs()[999]).await;
+        assert_eq!(last.key().as_str(), "order:999");
         assert_eq!(counts(&locks).await, [1_000, 0, 0, 0]);
     })
     .await;
@@ -142,12 +147,86 @@ async fn error_after_a_confirmed_batch_says_how_many_jobs_stay(backend: Backend)
     proxy.freeze_before_the(1, "order:1000");
     let error = proxied
         .queue()
-        .enqueue_all(orders(&Shop::new(&proxied), 1_001))
+        .enqueue_all(orders(&Shop::new(&proxied), 2_001))
         .await
         .unwrap_err();
     assert!(
         error.is_unavailable() && error.to_string().contains("the first 1000 jobs"),
         "{error}"
     );
+    assert!(error.to_string().ends_with("the next 1000 may still run"), "{error}");
+    assert_eq!((error.enqueued_jobs().len(), error.jobs_in_doubt()), (1_000, 1_000));
     assert_eq!(counts(&direct).await, [1_000, 0, 0, 0]);
+}
+
+/// Returns five batches of one job each.
+fn large_orders(
+    shop: &Shop,
+) -> impl Iterator<Item = impl Future<Output = Result<impl lock_runtime::jobs::Queued, ShopError>>> {
+    (0..5).map(|order| ship(shop, order, "x".repeat(300_000), Action::Succeed))
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn lists_at_frozen_server_fail_together_and_only_one_is_in_doubt(backend: Backend) {
+    let server = backend.start();
+    let (proxy, proxied, _) = behind_proxy(&*server).await;
+    let shop = Shop::new(&proxied);
+    proxy.freeze_before_the(1, "order:0");
+    let lists = (0..6).map(|_| proxied.queue().enqueue_all(large_orders(&shop).take(1)));
+    let errors = within(UNAVAILABLE_WITHIN + SOON, "the lists", join_all(lists)).await;
+    let in_doubt = errors.into_iter().map(|error| error.unwrap_err().jobs_in_doubt());
+    assert_eq!(Vec::from_iter(in_doubt), [1, 0, 0, 0, 0, 0]);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn grace_period_waits_for_list(backend: Backend) {
+    let server = backend.start();
+    let (proxy, proxied, direct) = behind_proxy(&*server).await;
+    proxy.set_rtt(ms(40));
+    let list = proxied.queue().enqueue_all(large_orders(&Shop::new(&proxied)));
+    let (ids, ()) = tokio::join!(biased; list, proxied.shutdown(LONG));
+    assert_eq!(ids.unwrap().len(), 5);
+    assert_eq!(counts(&direct).await, [5, 0, 0, 0]);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn no_batch_begins_after_grace_period(backend: Backend) {
+    let server = backend.start();
+    let (proxy, proxied, direct) = behind_proxy(&*server).await;
+    proxy.freeze_before_the(1, "order:1");
+    let shutdown = async {
+        eventually("the second batch", TIMEOUT, async || proxy.is_frozen()).await;
+        let thaw = async {
+            let is_refused = async || poll_immediate(proxied.queue().counts()).await.is_some();
+            eventually("the grace period ends", TIMEOUT, is_refused).await;
+            proxy.thaw();
+        };
+        tokio::join!(proxied.shutdown(ms(0)), thaw);
+    };
+    let shop = Shop::new(&proxied);
+    let (list, ()) = tokio::join!(proxied.queue().enqueue_all(large_orders(&shop)), shutdown);
+    let error = list.unwrap_err();
+    assert!(matches!(error, LockError::Unavailable { .. }), "{error}");
+    assert_eq!((error.enqueued_jobs().len(), error.jobs_in_doubt()), (2, 0));
+    assert_eq!(counts(&direct).await, [2, 0, 0, 0]);
+}
+
+/// A record for each job would let a producer that retries fill a full server further.
+#[tokio::test]
+async fn list_that_full_redis_refuses_leaves_no_record() {
+    let fixture = Fixture::redis().await;
+    let server = fixture.server().unwrap();
+    let locks = fixture.builder().outage_timeout(ms(1_000)).connect().await.unwrap();
+    server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    let refused = locks.queue().enqueue_all(orders(&Shop::new(&locks), 50)).await;
+    let error = refused.unwrap_err();
+    assert!(error.to_string().contains("out of memory"), "{error}");
+    assert_eq!(error.jobs_in_doubt(), 0);
+    // This waits for any withdrawal.
+    locks.shutdown(TIMEOUT).await;
+    let keys = server.keys();
+    assert!(!keys.iter().any(|key| key.contains("{queue:")), "{keys:?}");
 }

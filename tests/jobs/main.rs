@@ -45,6 +45,7 @@ mod rolling_deploy;
 mod scheduled;
 mod shutdown;
 mod slots;
+mod slow_link;
 mod stopping;
 mod support;
 mod tracing;

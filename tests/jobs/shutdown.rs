@@ -274,3 +274,28 @@ async fn queue_is_open_to_all_during_grace_and_then_to_compensations() {
         "{after_grace:?}"
     );
 }
+
+/// The proxy accepts connections, and those stay silent even after it works again.
+#[on_each_server]
+#[tokio::test]
+async fn outcome_is_stored_although_earlier_logins_hang(backend: Backend) {
+    let fixture = Fixture::remote(backend.topology(), ms(0)).await;
+    let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+    let shop = Shop::new(locks);
+    let job = ship(&shop, 1, "gate".into(), Action::Gate);
+    locks.queue().enqueue(job).await.unwrap();
+    let _worker = shop.work(locks);
+    shop.until_running(1).await;
+    proxy.freeze();
+    proxy.cut();
+    shop.open_gate(1);
+    let recover = async {
+        sleep(ms(3_200)).await;
+        proxy.hold_back();
+        proxy.thaw();
+    };
+    // The first logins time out just before the proxy is back, and the next only after the shutdown.
+    tokio::join!(locks.shutdown(ms(1_400)), recover);
+    proxy.cut();
+    assert_eq!(counts(fixture.another_manager()).await, [0, 0, 0, 0]);
+}

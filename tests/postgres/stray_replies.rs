@@ -42,15 +42,18 @@ async fn login_does_not_believe_check_of_another() {
 }
 
 #[tokio::test]
-async fn acquire_that_gets_error_of_another_leaves_no_lock() {
+async fn acquire_that_gets_error_of_another_goes_on_with_new_session() {
     for database in [TestDatabase::new(), TestDatabase::pooled()] {
         let proxy = StatementProxy::to_port(database.port()).await;
         let locks = connect(&url_through(&proxy, &database)).await;
         let application = session(&url_through(&proxy, &database), "").await;
         application.batch_execute("TABLE pg_authid").await.unwrap_err();
-        proxy.replace_reply_to("lock:a", proxy.reply_to("pg_authid"));
-        let error = locks.lock("a").ttl(LONG).try_acquire().await.unwrap_err();
-        assert_says(&error, "permission denied");
+        for _ in 0..2 {
+            proxy.replace_reply_to("\"acquire\"", proxy.reply_to("pg_authid"));
+            let guard = locks.lock("a").ttl(LONG).wait(TIMEOUT).acquire().await.unwrap();
+            guard.release().await.unwrap();
+        }
+        proxy.until_misled_session_is_closed().await;
         let is_free = async || database.sql("SELECT count(*) FROM distributed_lock.holder") == "0";
         eventually("the lock is released", TIMEOUT, is_free).await;
     }
@@ -102,6 +105,19 @@ async fn shared_session_behind_pooler_has_one_statement_in_flight() {
     let pooler = PgBouncer::to(&server);
     pooler.admin("SET max_client_conn = 1");
     assert_eq!(most_in_flight(pooler.port(), |port| server.url_at(port)).await, 1);
+}
+
+#[tokio::test]
+async fn statement_behind_pooler_has_the_calls_of_a_whole_round_trip() {
+    let database = TestDatabase::pooled();
+    let proxy = Proxy::to_port(database.port());
+    let locks = connect(&database.url_at(proxy.port())).await;
+    proxy.set_rtt(Duration::from_millis(250));
+    let before = proxy.commands();
+    let guards = join_all((0..250).map(|key| locks.lock(format!("key:{key}")).ttl(LONG).acquire())).await;
+    assert!(guards.iter().all(Result::is_ok));
+    let statements = proxy.commands() - before;
+    assert!(statements <= 3, "{statements}");
 }
 
 /// `connect` has time for 16 round trips of 250 ms, and a login with TLS and a password takes seven.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::acquirer::Acquirer;
 use super::grant::Timing;
-use super::time_limits::second_attempt_timeout;
+use super::time_limits::{MAX_EXCUSED_PAUSES, second_attempt_timeout};
 use crate::backend::{AcquireRequest, REPLY_TIMEOUT};
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
@@ -61,6 +61,7 @@ impl Acquirer {
     async fn probe(&self, timeout: Duration) -> bool {
         let context = self.context();
         let request = AcquireRequest::new(PROBE_TTL);
+        let mut pauses = 0;
         let (claim, reply, timing) = loop {
             let claim = context.probe_claim();
             let sent = self.clock().now();
@@ -68,9 +69,10 @@ impl Acquirer {
             let reply = context.backend.acquire(&claim, &request, timeout).await;
             let replied = self.clock().now();
             let timing = Timing { sent, replied };
-            if !self.is_interrupted(&reply, timing) {
+            if pauses == MAX_EXCUSED_PAUSES || self.interruption(&reply, timing).is_none() {
                 break (claim, reply, timing);
             }
+            pauses += 1;
         };
         let keys = claim.keys.all();
         context.outages.record(keys, &reply, timing.sent, timing.replied);

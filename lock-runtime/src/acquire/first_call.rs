@@ -124,7 +124,7 @@ impl<'a> FirstCall<'a> {
                     return Break(handle.map(Acquisition::Lease).ok_or_else(|| self.shut_down()));
                 }
             }
-            Some((Ok(Acquired::Cached(Some(record))), replied)) if self.end_alone(*replied).is_some() => {
+            Some((Ok(Acquired::Cached(record)), replied)) if self.end_alone(*replied).is_some() => {
                 return Break(Ok(Acquisition::Cached(Arc::clone(record))));
             }
             _ => {}

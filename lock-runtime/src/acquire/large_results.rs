@@ -1,23 +1,42 @@
-//! Fetches a large cached result once for all calls of this process that want it. All requests
-//! share one connection, so a copy for each call would delay the calls for other keys.
+//! Keeps cached results from filling the connection that all lock requests share.
+//!
+//! An acquire brings its result along only if that fits into its share of that connection. A larger
+//! one is fetched by a request of its own, once for all calls of this process that want it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::backend::{AcquireRequest, Acquired, Away, BackendError, BackendResult, Claim, posted};
+use crate::backend::transfer::is_large;
+use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim, posted, runtime_ended};
 use crate::background::clock::BootInstant;
-use crate::background::runtime::Deadline;
+use crate::context::transfers::Transfer;
 use crate::key::Keys;
 use crate::lease::active_leases::ActiveLeases;
 use crate::sync::Mutex;
 
+/// The requests in flight divide this many bytes between them.
+const SHARED_BYTES: usize = 64 * 1024;
+/// A result of this size takes little more room than its request.
+const SMALL_RESULT_LEN: usize = 1024;
+/// A link is slow if a result has taken this long, at less than [`FAST_BYTES_PER_MS`].
+const SLOW_TRANSFER: Duration = Duration::from_millis(400);
+const FAST_BYTES_PER_MS: u128 = 1_000;
+
 #[derive(Default)]
 pub(super) struct LargeResults {
+    pub(super) state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
     /// The keys with requests in flight.
-    pub(super) by_name: Mutex<BTreeMap<String, InFlight>>,
+    pub(super) by_name: BTreeMap<String, InFlight>,
+    requests: usize,
+    /// Unless this is true, a lone request takes a result of any size, and so saves a round trip.
+    may_be_slow_link: bool,
 }
 
 /// The requests in flight for one key.
@@ -41,93 +60,163 @@ struct Fetched {
 pub(super) struct Lookup {
     results: Arc<LargeResults>,
     keys: Keys,
+    /// The longest result that the acquire may bring along.
+    max_len: usize,
+    has_reply: bool,
     fetch: Arc<Fetch>,
-    /// `Some` if it is this request's turn to fetch a result of any size.
+    /// `Some` if it is this request's turn to fetch the result for the others.
     last: Option<OwnedMutexGuard<Option<Fetched>>>,
 }
 
 impl LargeResults {
     pub(super) fn begin(self: &Arc<Self>, claim: &Claim) -> Box<Lookup> {
-        let mut by_name = self.by_name.lock();
-        let in_flight = by_name.entry(claim.name().to_owned()).or_default();
+        let mut state = self.state.lock();
+        state.requests += 1;
+        let share = if state.requests == 1 && !state.may_be_slow_link {
+            usize::MAX
+        } else {
+            SHARED_BYTES / state.requests
+        };
+        let in_flight = state.by_name.entry(claim.name().to_owned()).or_default();
         in_flight.requests += 1;
         Box::new(Lookup {
             results: Arc::clone(self),
             keys: claim.keys.clone(),
+            max_len: share.max(SMALL_RESULT_LEN),
+            has_reply: false,
             fetch: Arc::clone(&in_flight.fetch),
             last: Arc::clone(&in_flight.fetch).try_lock_owned().ok(),
         })
+    }
+
+    fn record_transfer(&self, bytes: usize, took: Duration) {
+        if !is_large(bytes) {
+            return;
+        }
+        if bytes as u128 >= took.as_millis() * FAST_BYTES_PER_MS {
+            self.state.lock().may_be_slow_link = false;
+        } else if took >= SLOW_TRANSFER {
+            self.state.lock().may_be_slow_link = true;
+        }
     }
 }
 
 impl Drop for Lookup {
     fn drop(&mut self) {
-        let mut by_name = self.results.by_name.lock();
+        let mut state = self.results.state.lock();
+        state.requests -= 1;
+        // A large reply may still be on its way, and the next one must not queue up behind it.
+        state.may_be_slow_link |= self.max_len == usize::MAX && !self.has_reply;
         let name = self.keys.first().name();
-        match by_name.get_mut(name) {
+        match state.by_name.get_mut(name) {
             Some(in_flight) if in_flight.requests > 1 => in_flight.requests -= 1,
-            _ => drop(by_name.remove(name)),
+            _ => drop(state.by_name.remove(name)),
         }
     }
 }
 
 impl Lookup {
-    /// Returns `request`, for a result of any size if it is this lookup's turn.
-    pub(super) fn widen(&self, request: &AcquireRequest) -> AcquireRequest {
+    /// Returns `request` with this lookup's limit for a result.
+    pub(super) fn limit(&self, request: &AcquireRequest) -> AcquireRequest {
         AcquireRequest {
-            max_result_len: self.last.as_ref().map(|_| usize::MAX).or(request.max_result_len),
+            max_result_len: Some(self.max_len),
             ..*request
         }
     }
 
     /// Shares the reply to a request that was `sent` then with the lookups that wait for their
     /// turn.
-    pub(super) fn record(&mut self, sent: BootInstant, reply: &Acquired) {
-        if let (Some(last), Acquired::Cached(Some(record))) = (&mut self.last, reply) {
+    pub(super) fn record(&mut self, sent: BootInstant, replied: BootInstant, reply: &Acquired) {
+        self.has_reply = true;
+        let Acquired::Cached(record) = reply else {
+            return;
+        };
+        self.results.record_transfer(record.len(), replied.since(sent));
+        if let Some(last) = &mut self.last {
             let record = Arc::clone(record);
             **last = Some(Fetched { sent, record });
         }
     }
 
     /// Sends the request unless it has been `posted`, and fetches the cached result whatever its
-    /// size. Never returns `Cached(None)`.
+    /// size. Never returns `LargeResult`.
     pub(super) async fn acquire(
         &mut self,
-        leases: &ActiveLeases,
+        leases: &Arc<ActiveLeases>,
         claim: &Claim,
         request: &AcquireRequest,
         (mut sent, timeout): (BootInstant, Duration),
         mut posted: Option<posted::InFlight>,
     ) -> BackendResult<Acquired> {
-        let deadline = Deadline::after(&leases.background, timeout);
+        let clock = leases.background.clock;
         let began = sent.minus(request.waited);
+        let acquire = self.limit(request);
         loop {
-            // Reuse a result only if it was requested after this call began. `forget` may have
-            // deleted an older one.
-            if let Some(Some(fetched)) = self.last.as_deref()
-                && fetched.sent >= began
-                && posted.is_none()
+            if posted.is_none()
+                && let Some(shared) = self.fetched_since(began)
             {
-                return Ok(Acquired::Cached(Some(Arc::clone(&fetched.record))));
+                return Ok(shared);
             }
             let backend = &leases.context.backend;
-            let acquire = self.widen(request);
-            let reply = backend.adopt_acquire(claim, &acquire, deadline.left(), posted.take());
-            let reply = reply.await?;
-            if self.last.is_some() || reply != Acquired::Cached(None) {
-                self.record(sent, &reply);
+            let reply = backend.adopt_acquire(claim, &acquire, timeout, posted.take()).await?;
+            let since = clock.now();
+            self.record(sent, since, &reply);
+            let Acquired::LargeResult { bytes } = reply else {
+                return Ok(reply);
+            };
+            if self.last.is_none() {
+                self.last = Some(Arc::clone(&self.fetch).lock_owned().await);
+            }
+            if let Some(shared) = self.fetched_since(began) {
+                return Ok(shared);
+            }
+            let transfer = Transfer {
+                bytes,
+                patience: timeout,
+                since,
+            };
+            // The result may have expired meanwhile, and then the lock decides.
+            if let Some(Fetched { sent, record }) = fetch(leases, claim, transfer).await? {
+                let reply = Acquired::Cached(record);
+                self.record(sent, clock.now(), &reply);
                 return Ok(reply);
             }
-            let turn = deadline.limit(Arc::clone(&self.fetch).lock_owned()).await;
-            self.last = Some(turn.map_err(|_| too_slow())?);
-            sent = leases.background.clock.now();
+            sent = clock.now();
         }
+    }
+
+    /// Reuses a result only if it was requested after the call `began`. `forget` may have deleted
+    /// an older one.
+    fn fetched_since(&mut self, began: BootInstant) -> Option<Acquired> {
+        let fetched = self.last.as_deref()?.as_ref().filter(|fetched| fetched.sent >= began)?;
+        self.has_reply = true;
+        Some(Acquired::Cached(Arc::clone(&fetched.record)))
     }
 }
 
-fn too_slow() -> BackendError {
-    BackendError::transient(
-        Away::No,
-        "timed out fetching the large result that `once` cached; return a smaller result, or check the network",
-    )
+/// Once the request is sent, its task keeps the turn until the reply, even if this is dropped.
+async fn fetch(leases: &Arc<ActiveLeases>, claim: &Claim, transfer: Transfer) -> BackendResult<Option<Fetched>> {
+    let (mut caller, reply) = oneshot::channel();
+    let name = claim.name().to_owned();
+    let context = Arc::clone(&leases.context);
+    let background = Arc::clone(&leases.background);
+    leases.background.spawn(async move {
+        // Both branches are cancel safe.
+        let turn = tokio::select! {
+            biased;
+            () = caller.closed() => return,
+            turn = context.transfers.turn(transfer, &background) => turn,
+        };
+        let fetched = async {
+            let turn = turn?;
+            let results = context.capabilities.results.as_ref().ok_or_else(runtime_ended)?;
+            let sent = background.clock.now();
+            let record = results.fetch(&name, transfer.bytes, turn.timeout).await;
+            turn.end(&record);
+            let record = record?.map(Arc::from);
+            Ok(record.map(|record| Fetched { sent, record }))
+        };
+        drop(caller.send(fetched.await));
+    });
+    reply.await.map_err(|_| runtime_ended())?
 }

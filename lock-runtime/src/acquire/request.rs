@@ -32,10 +32,6 @@ use crate::lease::posted::Postable;
 use crate::lease::release;
 use crate::options::ResolvedOptions;
 
-/// The maximum size of a cached result that each call fetches for itself. Concurrent calls share
-/// one fetch of a larger result.
-const SMALL_RESULT_LEN: usize = 4_096;
-
 pub(super) struct Request {
     pub(super) call: CallId,
     pub(super) claim: Claim,
@@ -44,6 +40,8 @@ pub(super) struct Request {
     pub(super) contended: Vec<usize>,
     pub(super) sent: BootInstant,
     pub(super) timeout: Duration,
+    /// False if a timeout counts although this process was paused.
+    pub(super) may_be_interrupted: bool,
 }
 
 impl Request {
@@ -57,7 +55,8 @@ impl Request {
     ) -> Self {
         let acquire = AcquireRequest {
             max_wait: options.wait.holder.unwrap_or_default(),
-            max_result_len: options.accepts_result.then_some(SMALL_RESULT_LEN),
+            // The request's `Lookup` sets the limit.
+            max_result_len: options.accepts_result.then_some(0),
             may_exceed_memory_limit: options.lease.properties().may_exceed_memory_limit,
             ..AcquireRequest::new(options.lease.expiry_after(Duration::ZERO))
         };
@@ -68,6 +67,7 @@ impl Request {
             contended: Vec::new(),
             sent,
             timeout,
+            may_be_interrupted: true,
         }
     }
 
@@ -78,8 +78,9 @@ impl Request {
 
 pub(super) enum Failure {
     Error(BackendError),
-    /// The request has timed out while this process did not run, so the server may be fine.
-    Interrupted,
+    /// The request has timed out while this process did not run for that long, so the server may be
+    /// fine.
+    Interrupted(Duration),
 }
 
 pub(super) type Reply = Result<Acquired, Failure>;
@@ -174,13 +175,17 @@ impl Acquirer {
         self.queues.with(|queues| queues.request_of(hash, call).map(change))
     }
 
-    /// Returns true if a request has timed out, but this process did not run for a good part of its
-    /// time.
-    pub(super) fn is_interrupted(&self, reply: &BackendResult<Acquired>, timing: Timing) -> bool {
+    /// If a request has timed out, but this process did not run for a good part of its time,
+    /// returns for how long.
+    pub(super) fn interruption(&self, reply: &BackendResult<Acquired>, timing: Timing) -> Option<Duration> {
         let has_timed_out = reply
             .as_ref()
             .is_err_and(|error| matches!(error.away, Away::Silent | Away::Slow));
-        has_timed_out && self.stalls.total(timing.sent, timing.replied) > timing.latency() / 3
+        if !has_timed_out {
+            return None;
+        }
+        let stalled = self.stalls.total(timing.sent, timing.replied);
+        (stalled > timing.latency() / 3).then_some(stalled)
     }
 
     /// Reports the outcome here, and not in the call, whose caller may poll it much later.
@@ -198,7 +203,7 @@ impl Acquirer {
         let is_stored = match reply {
             Ok(Acquired::Granted { .. }) => true,
             Ok(Acquired::Refused(_)) => request.acquire.queue.is_some() && self.context().capabilities.has_wait_queues,
-            Ok(Acquired::Cached(_)) | Err(_) => false,
+            Ok(Acquired::Cached(_) | Acquired::LargeResult { .. }) | Err(_) => false,
         };
         if !is_stored {
             return;
@@ -226,7 +231,7 @@ impl Postable for Asking {
         };
         #[cfg(feature = "once")]
         if let Some(lookup) = &mut self.lookup {
-            lookup.record(self.request.sent, &reply);
+            lookup.record(self.request.sent, at, &reply);
         }
         self.finish(Ok(reply), at)
     }
@@ -246,7 +251,7 @@ impl Asking {
     fn first_request(&self) -> AcquireRequest {
         #[cfg(feature = "once")]
         if let Some(lookup) = &self.lookup {
-            return lookup.widen(&self.request.acquire);
+            return lookup.limit(&self.request.acquire);
         }
         self.request.acquire
     }
@@ -302,8 +307,10 @@ impl Asking {
         let Self { acquirer, request, .. } = self;
         if reply.is_err() || acquirer.context().outages.has_failures() {
             let sent = request.sent;
-            if acquirer.is_interrupted(&reply, Timing { sent, replied }) {
-                return Some((Err(Failure::Interrupted), replied));
+            if request.may_be_interrupted
+                && let Some(stalled) = acquirer.interruption(&reply, Timing { sent, replied })
+            {
+                return Some((Err(Failure::Interrupted(stalled)), replied));
             }
             tracing::dispatcher::with_default(&self.subscriber, || acquirer.record_outcome(request, &reply, replied));
         }

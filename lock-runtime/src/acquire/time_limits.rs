@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::grant::Timing;
-use crate::backend::{BackendErrorKind, REPLY_GRACE, REPLY_TIMEOUT};
+use crate::backend::{Away, BackendErrorKind, REPLY_GRACE, REPLY_TIMEOUT};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
 use crate::background::latency::{MAX_ROUND_TRIP, MIN_STALL_TIMEOUT};
@@ -14,6 +14,14 @@ use crate::options::{OnUnavailable, ResolvedOptions, WaitLimits};
 const RETRY_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(REPLY_GRACE);
 const SHORTEST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(500);
+/// After how many pauses of its process a call repeats a request, between two replies. Without a
+/// limit, a process that is starved would never end a call.
+pub(super) const MAX_EXCUSED_PAUSES: u8 = 2;
+
+/// Returns true if a failure was no timeout.
+const fn is_prompt(away: Away) -> bool {
+    matches!(away, Away::Unreachable | Away::Refusing)
+}
 
 /// Returns how long a healthy server may take to reply, allowing for several round trips.
 pub(super) fn reply_grace(latency: Duration) -> Duration {
@@ -33,11 +41,11 @@ pub(super) fn second_attempt_timeout(latency: Duration) -> Duration {
 /// *backend* until an outage has lasted for `wait.backend` or `wait.outage`, but not beyond that
 /// deadline. An outage begins with the first failed request of the call or of its queue, and any
 /// reply ends it. Time in which the call was not polled is no part of it: that is the caller's
-/// delay, not the backend's.
+/// delay, not the backend's. That holds for one pause between two replies.
 ///
-/// A call that may run unlocked then makes a *second attempt*, unless its retries have already
-/// failed promptly. That is a period and not one request, because a request can time out while a
-/// dead connection is being replaced.
+/// A call that may run unlocked then makes a *second attempt*, unless the server is known to be
+/// away and has just turned it down. That is a period and not one request, because a request can
+/// time out while a dead connection is being replaced.
 pub(super) struct TimeLimits {
     wait: WaitLimits,
     on_unavailable: OnUnavailable,
@@ -46,8 +54,11 @@ pub(super) struct TimeLimits {
     pub(super) deadline: BootInstant,
     /// The start of the current outage.
     failing_since: Option<BootInstant>,
-    /// How much time the second attempt has used, once it has begun.
-    second_attempt: Option<Duration>,
+    /// When the second attempt has begun.
+    second_attempt: Option<BootInstant>,
+    /// How the last request of a call that may run unlocked has failed in this outage.
+    last_failure: Option<Away>,
+    excused_pauses: u8,
     was_refused: bool,
     /// The first request that was refused after the deadline, perhaps by a release of this manager.
     met_own_release: Option<Timing>,
@@ -60,17 +71,6 @@ pub(super) enum AfterFailure {
     ReturnConflict,
     ReturnFailure,
     RunUnlocked,
-}
-
-/// What is known of an outage when a request has failed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Evidence {
-    /// No two failures confirm it.
-    Missing,
-    /// They do, but the call may still reach the server on a new connection.
-    Confirmed,
-    /// The call's own retry was turned away too.
-    Conclusive,
 }
 
 impl TimeLimits {
@@ -86,6 +86,8 @@ impl TimeLimits {
             deadline: started.plus(wait.holder.unwrap_or_default()),
             failing_since: None,
             second_attempt: None,
+            last_failure: None,
+            excused_pauses: 0,
             was_refused: false,
             met_own_release: None,
             retries: JitteredBackoff::new(SHORTEST_BACKOFF, LONGEST_BACKOFF),
@@ -114,6 +116,17 @@ impl TimeLimits {
     pub(super) fn end_outage(&mut self) {
         self.failing_since = None;
         self.second_attempt = None;
+        self.last_failure = None;
+    }
+
+    /// Records that a request of this call has got a reply.
+    pub(super) fn record_reply(&mut self) {
+        self.excused_pauses = 0;
+    }
+
+    /// Returns true if the last news for a call that may run unlocked was that its server is away.
+    pub(super) fn has_met_outage(&self) -> bool {
+        self.last_failure.is_some_and(|away| away != Away::Slow)
     }
 
     /// Takes the time off that an upper attribute has waited for the same outage.
@@ -131,11 +144,17 @@ impl TimeLimits {
         now.since(self.outage_start(now))
     }
 
-    pub(super) fn begin_second_attempt(&mut self) {
+    /// Other calls have waited for the outage long enough.
+    pub(super) fn skip_to_second_attempt(&mut self, now: BootInstant) {
         if self.second_attempt.is_none() {
-            self.second_attempt = Some(Duration::ZERO);
-            self.retries = JitteredBackoff::new(SHORTEST_BACKOFF, LONGEST_BACKOFF);
+            self.last_failure.get_or_insert(Away::Silent);
+            self.begin_second_attempt(now);
         }
+    }
+
+    fn begin_second_attempt(&mut self, now: BootInstant) {
+        self.second_attempt = Some(now);
+        self.retries = JitteredBackoff::new(SHORTEST_BACKOFF, LONGEST_BACKOFF);
     }
 
     pub(super) fn is_in_second_attempt(&self) -> bool {
@@ -147,9 +166,26 @@ impl TimeLimits {
         self.end_outage();
     }
 
+    pub(super) fn may_excuse_pause(&self) -> bool {
+        self.excused_pauses < MAX_EXCUSED_PAUSES
+    }
+
     /// Records that the call was not polled, or its process did not run, for this long.
-    pub(super) fn exclude(&mut self, unpolled: Duration) {
-        self.failing_since = self.failing_since.map(|since| since.plus(unpolled));
+    pub(super) fn excuse_pause(&mut self, pause: Duration) {
+        if self.excused_pauses == 0 {
+            self.failing_since = self.failing_since.map(|since| since.plus(pause));
+            self.second_attempt = self.second_attempt.map(|since| since.plus(pause));
+        }
+        self.excused_pauses = self.excused_pauses.saturating_add(1);
+    }
+
+    /// Returns the next step of a call that sends another request `delay` after its failure.
+    fn retry_after(&mut self, delay: Duration, timing: Timing, now: BootInstant) -> AfterFailure {
+        let unpolled = now.since(timing.replied);
+        if unpolled > REPLY_GRACE {
+            self.excuse_pause(unpolled);
+        }
+        AfterFailure::RetryAt(timing.replied.plus(delay))
     }
 
     /// Returns the start of the current outage, or else `otherwise`.
@@ -169,10 +205,14 @@ impl TimeLimits {
     /// Returns how long to wait for a reply. The timeout starts short, so that an outage is logged
     /// early. It grows while requests fail, so that a very slow server can still reply.
     pub(super) fn reply_timeout(&self, now: BootInstant, latency: Duration) -> Duration {
-        if let Some(used) = self.second_attempt {
-            return second_attempt_timeout(latency)
-                .saturating_sub(used)
-                .max(MIN_STALL_TIMEOUT);
+        if let Some(began) = self.second_attempt {
+            let used = now.since(began);
+            // After prompt failures, the call has not used the time that its last reply may take.
+            let shortest = match self.last_failure {
+                Some(away) if is_prompt(away) => reply_grace(latency),
+                Some(_) | None => MIN_STALL_TIMEOUT,
+            };
+            return second_attempt_timeout(latency).saturating_sub(used).max(shortest);
         }
         let max_outage = self.wait.outage.saturating_add(reply_grace(latency) - REPLY_GRACE);
         let deadline = match self.on_unavailable {
@@ -198,36 +238,51 @@ impl TimeLimits {
         }
     }
 
-    /// A request of a call that may run unlocked has failed as it would in an outage.
+    /// A request of a call that may run unlocked has failed as it would in an outage. If two
+    /// failures confirm that, the server counts as away `from` a time on.
     pub(super) fn after_outage(
         &mut self,
-        evidence: Evidence,
+        away: Away,
+        from: Option<BootInstant>,
         timing: Timing,
         now: BootInstant,
         latency: Duration,
     ) -> AfterFailure {
-        let used = match self.second_attempt {
-            Some(used) => used + timing.latency(),
+        let has_met_outage = self.has_met_outage();
+        self.last_failure = Some(away);
+        match self.second_attempt {
+            // The server is back, and gets the time to work off its backlog.
+            Some(_) if has_met_outage && away == Away::Slow && from.is_none() => {
+                self.begin_second_attempt(timing.replied);
+            }
+            Some(_) => {}
             None => match self.back_off(timing, now, self.wait.outage) {
-                AfterFailure::ReturnFailure => Duration::ZERO,
+                AfterFailure::ReturnFailure => self.begin_second_attempt(timing.replied),
                 retry => return retry,
             },
-        };
-        self.failing_since.get_or_insert(timing.sent);
-        self.begin_second_attempt();
-        // Leave out a request that would have too little time for its reply.
-        let left =
-            second_attempt_timeout(latency).saturating_sub(used + latency.clamp(MIN_STALL_TIMEOUT, MAX_ROUND_TRIP));
-        match evidence {
-            Evidence::Conclusive => AfterFailure::RunUnlocked,
-            Evidence::Confirmed if left.is_zero() => AfterFailure::RunUnlocked,
-            Evidence::Missing if left.is_zero() => AfterFailure::ReturnFailure,
-            Evidence::Missing | Evidence::Confirmed => {
-                let delay = self.retries.next().min(left);
-                self.second_attempt = Some(used + delay);
-                AfterFailure::RetryAt(timing.replied.plus(delay))
-            }
         }
+        self.failing_since.get_or_insert(timing.sent);
+        let used = timing.replied.since(self.second_attempt.unwrap_or(timing.replied));
+        let period = second_attempt_timeout(latency);
+        let left = match from {
+            // After a timeout, the next request may still reach the server on a new connection.
+            Some(from) if from <= timing.replied => {
+                let shortest_request = latency.clamp(MIN_STALL_TIMEOUT, MAX_ROUND_TRIP);
+                if is_prompt(away) || used + shortest_request >= period {
+                    return AfterFailure::RunUnlocked;
+                }
+                period - used - shortest_request
+            }
+            Some(from) => from
+                .since(timing.replied)
+                .min((period + REPLY_GRACE).saturating_sub(used)),
+            None => period.saturating_sub(used),
+        };
+        if left.is_zero() {
+            return AfterFailure::ReturnFailure;
+        }
+        let delay = self.retries.next().min(left);
+        self.retry_after(delay, timing, now)
     }
 
     /// A grant came too late to be used. `outage_timeout` does not apply, because the server
@@ -283,8 +338,8 @@ impl TimeLimits {
         if timing.replied >= give_up_at {
             return AfterFailure::ReturnFailure;
         }
-        self.exclude(now.since(timing.replied));
-        AfterFailure::RetryAt(timing.replied.plus(self.retries.next()).min(give_up_at))
+        let delay = self.retries.next().min(give_up_at.since(timing.replied));
+        self.retry_after(delay, timing, now)
     }
 
     /// Returns when the call gives up if all requests from `now` on fail.

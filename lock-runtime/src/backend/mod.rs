@@ -33,6 +33,7 @@ pub(crate) mod settings;
 mod subscription;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transfer;
 pub(crate) mod url;
 mod wake_subscribers;
 pub(crate) mod written;
@@ -101,9 +102,12 @@ pub(crate) enum Acquired {
         free_permits: u32,
     },
     Refused(Refusal),
-    /// The lock has a cached result, which is `None` if it is longer than the request allows. The
-    /// claim has neither the lock nor a position.
-    Cached(Option<Arc<str>>),
+    /// The lock has a cached result. The claim has neither the lock nor a position.
+    Cached(Arc<str>),
+    /// The same, but the result has more bytes than the request allows.
+    LargeResult {
+        bytes: usize,
+    },
 }
 
 /// The reply to an acquire that got none of its locks. The claim may now be in the server's wait

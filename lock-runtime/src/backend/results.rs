@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{AfterRelease, BackendFuture, Claim};
+use super::{AfterRelease, BackendError, BackendFuture, Claim};
 use crate::once::record::NewResult;
 
 /// A request to cache the result of a call, even if its claim no longer holds the lock.
@@ -19,6 +19,15 @@ pub(crate) struct StoreResult<'a> {
 pub(crate) trait ResultBackend: Send + Sync {
     /// Caches a result. The first one wins: returns false if a different one is cached already.
     fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool>;
+
+    /// Returns the result that an acquire has reported as a [`LargeResult`] of these `bytes`,
+    /// unless it has gone since.
+    ///
+    /// [`LargeResult`]: super::Acquired::LargeResult
+    fn fetch<'a>(&'a self, _name: &'a str, _bytes: usize, _timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        let reason = "this backend returns each result with its acquire; please report this";
+        Box::pin(std::future::ready(Err(BackendError::permanent(reason))))
+    }
 
     /// Deletes the cached result for the lock `name`. Returns true if there was one.
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;

@@ -76,6 +76,7 @@ impl LockManagerBuilder {
         }
         context.server = address.fingerprint();
         context.default_ttl = self.settings.default_ttl;
+        context.credentials = self.settings.credentials;
         context.default_wait = self.default_wait;
         context.redact_keys = self.redact_keys;
         context.hand_off = self.hand_off;

@@ -288,10 +288,10 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     ///
-    /// The manager calls `credentials` when it opens a connection, one call at a time. The result
-    /// is cached for a second, plus the time that the call took. If the server rejects the
-    /// password, the manager calls again each second, so a password rotation does not fail lock
-    /// calls.
+    /// The manager calls `credentials` when it opens a connection. The result is cached for a
+    /// second, plus the time that the call took. If the server rejects the password, the manager
+    /// calls again each second, so a password rotation does not fail lock calls. One call runs at a
+    /// time, unless it hangs while a body with `on_unavailable = "run"` would run without its lock.
     ///
     /// If `credentials` returns an error, panics, or takes longer than 30 s, the backend is
     /// unavailable ([`LockError::Unavailable`]) until the next connection succeeds. The first call

@@ -2,6 +2,8 @@
 
 pub(crate) mod outage;
 pub(crate) mod shutdown;
+#[cfg(any(feature = "once", feature = "queue"))]
+pub(crate) mod transfers;
 pub(crate) mod warnings;
 
 use std::collections::{HashMap, HashSet};
@@ -10,6 +12,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use crate::backend::net::credentials::Credentials;
 use crate::backend::{Backend, Capabilities, Claim, REPLY_GRACE};
 use crate::background::clock::BootInstant;
 use crate::background::fork::Process;
@@ -59,6 +62,10 @@ pub(crate) struct ManagerContext {
     pub(crate) queue: crate::job_settings::JobSettings,
     /// The keys of the periodic jobs that this manager runs.
     pub(crate) schedules: Mutex<HashSet<String>>,
+    #[cfg(any(feature = "once", feature = "queue"))]
+    pub(crate) transfers: transfers::Transfers,
+    /// The callback for logins, if there is one.
+    pub(crate) credentials: Option<Credentials>,
     pub(crate) outages: Outages,
     outage_log: OutageLog,
     pub(crate) warnings: Warnings,
@@ -94,6 +101,9 @@ impl ManagerContext {
             default_wait: None,
             outage_timeout: Duration::MAX,
             schedules: Mutex::default(),
+            #[cfg(any(feature = "once", feature = "queue"))]
+            transfers: transfers::Transfers::default(),
+            credentials: None,
             outage_log: OutageLog::default(),
             warnings: Warnings::default(),
             late_renewals: Mutex::default(),

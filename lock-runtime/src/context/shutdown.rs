@@ -5,7 +5,7 @@
 //!    │ `shutdown(grace)` is called
 //!    ▼
 //! Grace       Refuses calls from outside a body. No job or tick starts, and leaders stop.
-//!    │ no started job and no held lease is left, or `grace` is over
+//!    │ no started job, list or held lease is left, or `grace` is over
 //!    ▼
 //! Stopping    Also refuses calls in a body, and operations on the queue except in a compensation.
 //!    │        Bodies lose their leases.
@@ -65,7 +65,8 @@ pub(crate) struct Shutdown {
     signals: [CancellationToken; ShutdownPhase::Closed as usize + 1],
     /// The leases that are not yet lost or released.
     held_leases: TaskTracker,
-    /// The jobs whose body has started and whose outcome is not stored yet.
+    /// The jobs whose body has started and whose outcome is not stored yet, and the lists that are
+    /// being enqueued.
     started_jobs: TaskTracker,
     /// All that is waited for after the grace period: calls, leases, compensations, requests and
     /// retries.
@@ -160,7 +161,7 @@ impl Shutdown {
         token(&self.held_leases)
     }
 
-    /// Makes the grace period wait for a job, which would otherwise run again.
+    /// Makes the grace period wait for a job, which would otherwise run again, or for a list.
     #[cfg(feature = "queue")]
     pub(crate) fn job_token(&self) -> TaskTrackerToken {
         token(&self.started_jobs)

@@ -1,6 +1,8 @@
 //! `LockError`: all errors of this library. `LostReason`: why a lease was lost.
 
 mod conflict;
+#[cfg(feature = "queue")]
+mod list_progress;
 mod lost_reason;
 
 use std::error::Error;
@@ -10,6 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use self::conflict::ConflictCause;
+#[cfg(feature = "queue")]
+pub(crate) use self::list_progress::ListProgress;
 pub use self::lost_reason::LostReason;
 use crate::holder::{Holder, StoredLock};
 use crate::key::{Key, Keys};
@@ -75,6 +79,9 @@ pub enum LockError {
         reason: String,
         #[doc(hidden)]
         source: Option<Source>,
+        #[cfg(feature = "queue")]
+        #[doc(hidden)]
+        list: Private<Option<Arc<ListProgress>>>,
     },
     /// The lease was lost before the body finished. The body was dropped or, if it finished after
     /// the loss, its result was discarded. The exception is a body that ends with a successful
@@ -182,10 +189,13 @@ pub enum LockError {
     QueueFull {
         /// The requested lock. For a batch, that of its first job.
         key: Key,
-        /// The number of jobs in the queue.
+        /// The number of jobs in the whole queue. For those of this list, see
+        /// [`enqueued_jobs`](Self::enqueued_jobs).
         stored: u64,
         #[doc(hidden)]
         details: String,
+        #[doc(hidden)]
+        list: Private<Option<Arc<ListProgress>>>,
     },
     /// The job was not enqueued, because its arguments are too large. The body did not run. Pass an
     /// identifier instead of the data, or raise
@@ -521,7 +531,13 @@ impl LockError {
             Some(key) => key.escape_in(&reason),
             None => reason,
         };
-        Self::Unavailable { key, reason, source }
+        Self::Unavailable {
+            key,
+            reason,
+            source,
+            #[cfg(feature = "queue")]
+            list: Private(None),
+        }
     }
 
     pub(crate) fn unsupported(key: Option<&Key>, option: &'static str, backends: &'static str) -> Self {
@@ -718,25 +734,18 @@ impl LockError {
 
 #[cfg(feature = "queue")]
 impl LockError {
-    /// Adds to the error of a batch how many jobs the batches before it had.
-    pub(crate) fn after_enqueued(mut self, count: usize) -> Self {
-        match &mut self {
-            Self::QueueFull { details: text, .. } | Self::Unavailable { reason: text, .. } => {
-                text.push_str(&progress(count))
-            }
-            // No other error follows a request.
-            _ => {}
+    /// Creates a `QueueFull` for a batch of `jobs`, whose first has `key`.
+    pub(crate) fn queue_full(key: Key, stored: u64, jobs: usize) -> Self {
+        let details = match jobs {
+            1 => String::new(),
+            _ => format!("; it must have room for this whole batch, which has {jobs} calls"),
+        };
+        Self::QueueFull {
+            key,
+            stored,
+            details,
+            list: Private(None),
         }
-        self
-    }
-}
-
-#[cfg(feature = "queue")]
-fn progress(enqueued: usize) -> String {
-    match enqueued {
-        0 => String::new(),
-        1 => "; the first job of the list was enqueued, and stays".to_owned(),
-        _ => format!("; the first {enqueued} jobs of the list were enqueued, and stay"),
     }
 }
 

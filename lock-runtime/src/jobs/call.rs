@@ -11,13 +11,14 @@ use super::declare::return_type::QueueReturns;
 use super::declare::run::{JobRun, RunReport};
 use super::enqueue::captured_call::{self, CapturedCall};
 use super::enqueue::request::{after_conflict, no_unfinished_jobs};
-use super::id::JobId;
 use crate::backend::BoxFuture;
+use crate::background::random::random_id;
 use crate::call::annotated::{BodyOutput, Call};
 use crate::call::attribute::{Attribute, NoBody, out_of_order};
 use crate::call::return_type::Fallible;
 use crate::error::LockError;
 use crate::hold::body::Body;
+use crate::job_id::JobId;
 use crate::lease::handle::LeaseHandle;
 use crate::options::MAX_DURATION;
 
@@ -110,7 +111,7 @@ impl JobCall {
             if let Some(collector) = captured_call::collector() {
                 collector.lock().push(call);
                 // Nobody reads this ID.
-                self.job_id = Some(JobId::random());
+                self.job_id = Some(JobId(random_id()));
                 return;
             }
             match after_conflict(call).await {

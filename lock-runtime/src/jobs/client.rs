@@ -82,16 +82,20 @@ impl JobClient {
         request: impl StoreRequest<T>,
         read: impl FnOnce(T) -> R + Send + 'static,
     ) -> BackendResult<R> {
-        let retrying = self.retry_request(timeout, request).map_ok(read);
+        self.in_background(self.retry_request(timeout, REPLY_TIMEOUT, request).map_ok(read))
+            .await
+    }
+
+    /// Runs `request` in a background task, which goes on if this future is dropped.
+    pub(super) async fn in_background<T: Send + 'static>(
+        &self,
+        request: impl Future<Output = BackendResult<T>> + Send + 'static,
+    ) -> BackendResult<T> {
         // Opt out of tokio's cooperative budget. If the caller runs another executor's `block_on`
         // inside a tokio task, the budget is never refilled, and this await could stay pending
         // forever.
-        let ended = unconstrained(self.background.spawn(retrying)).await;
-        ended.map_err(|error| {
-            let reason = "the job queue's background task has stopped, because it panicked or its Tokio runtime was \
-                shut down";
-            BackendError::new(BackendErrorKind::Permanent, Away::No, Applied::Unknown, reason).with_source(error)
-        })?
+        let ended = unconstrained(self.background.spawn(request)).await;
+        ended.map_err(|error| task_stopped().with_source(error))?
     }
 
     /// Like [`request`](Self::request), but returns immediately. A background task, which `tracker`
@@ -103,7 +107,7 @@ impl JobClient {
         request: impl StoreRequest<T>,
         read: impl FnOnce(BackendResult<T>) + Send + 'static,
     ) {
-        let retrying = self.retry_request(timeout, request);
+        let retrying = self.retry_request(timeout, REPLY_TIMEOUT, request);
         // Hold this token until the request has ended, so that a shutdown waits for the request.
         let unfinished = self.context.shutdown.task_token();
         let retrying = async move {
@@ -113,9 +117,20 @@ impl JobClient {
         self.background.spawn(tracker.track_future(retrying));
     }
 
+    /// Retries `request` in the calling task. One attempt may take all of `timeout`, because a new
+    /// one would have to transfer everything again.
+    pub(super) fn retry_transfer<T: Send + 'static, Q: StoreRequest<T>>(
+        &self,
+        timeout: Duration,
+        request: Q,
+    ) -> impl Future<Output = BackendResult<T>> + Send + use<T, Q> {
+        self.retry_request(timeout, timeout, request)
+    }
+
     fn retry_request<T: Send + 'static, Q: StoreRequest<T>>(
         &self,
         timeout: Duration,
+        attempt_timeout: Duration,
         request: Q,
     ) -> impl Future<Output = BackendResult<T>> + Send + use<T, Q> {
         let store = Arc::clone(&self.store);
@@ -132,7 +147,7 @@ impl JobClient {
                     _ => None,
                 }
             };
-            let send = || request(&*store, REPLY_TIMEOUT.min(deadline.left()));
+            let send = || request(&*store, attempt_timeout.min(deadline.left()));
             retry(&deadline, policy, send).await.map_err(|mut failure| {
                 // The last attempt may have had too little time to learn the cause.
                 if failure.away == Away::Silent
@@ -157,6 +172,11 @@ impl JobClient {
         };
         LockError::backend(key, reason, failure.source)
     }
+}
+
+pub(super) fn task_stopped() -> BackendError {
+    let reason = "the job queue's background task has stopped, because it panicked or its Tokio runtime was shut down";
+    BackendError::new(BackendErrorKind::Permanent, Away::No, Applied::Unknown, reason)
 }
 
 pub(crate) trait StoreRequest<T>:

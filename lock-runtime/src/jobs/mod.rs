@@ -8,7 +8,6 @@ mod client;
 mod declare;
 mod enqueue;
 mod failure_reason;
-mod id;
 mod inspect;
 mod operation;
 mod waiting_slots;
@@ -24,12 +23,12 @@ pub(crate) use self::enqueue::prepared_job::array_literals;
 #[cfg(feature = "postgres")]
 pub use self::enqueue::prepared_job::{IntoJob, PreparedJob};
 pub use self::failure_reason::FailureReason;
-pub use self::id::{InvalidJobId, JobId};
 pub use self::inspect::job::{Job, JobOutcome};
 pub use self::inspect::queue::Queue;
 pub use self::worker::Worker;
 pub use self::worker::report::{Failure, Report};
 pub use crate::backend::jobs::{Cancellation, JobState, QueueCounts};
+pub use crate::job_id::{InvalidJobId, JobId};
 pub use crate::job_settings::TracePropagation;
 
 /// The items that the macro's generated code uses for `on_conflict = "queue"`.

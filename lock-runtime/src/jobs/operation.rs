@@ -1,12 +1,10 @@
 //! [`Operation`]: one operation of the application on the queue, which a shutdown either refuses
 //! before it has sent anything, or waits for.
 
-use std::time::Duration;
-
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::client::{CALLER_TIMEOUT, JobClient, StoreRequest};
-use crate::backend::BackendResult;
+use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::hold::{nesting, refusals};
 use crate::key::Key;
@@ -15,8 +13,12 @@ use crate::options::Caller;
 /// Clone it for each request but the last.
 #[derive(Clone)]
 pub(super) struct Operation {
-    client: JobClient,
+    pub(super) client: JobClient,
+    /// The phase of a shutdown from which its caller is refused.
+    refused_from: ShutdownPhase,
     unfinished: TaskTrackerToken,
+    /// Makes the grace period wait.
+    _grace: Option<TaskTrackerToken>,
 }
 
 impl Operation {
@@ -26,30 +28,51 @@ impl Operation {
         let context = &client.context;
         // Before the check, so that a shutdown that moves on now cannot miss the operation.
         let unfinished = context.shutdown.task_token();
-        if context.is_closed_to(nesting::caller(context).max(Caller::InBody)) {
+        let refused_from = ShutdownPhase::refusing(nesting::caller(context).max(Caller::InBody));
+        if context.shutdown.has_reached(refused_from) {
             return Err(refusals::refuse(context, key.cloned()));
         }
-        Ok(Self { client, unfinished })
+        Ok(Self {
+            client,
+            refused_from,
+            unfinished,
+            _grace: None,
+        })
+    }
+
+    /// Makes the grace period wait for an operation that may take long, if it has begun before
+    /// that period. A steady stream of later ones would never let it end.
+    pub(super) fn within_grace(self) -> Self {
+        let shutdown = &self.client.context.shutdown;
+        let grace = shutdown.job_token();
+        if shutdown.has_reached(ShutdownPhase::Grace) {
+            return self;
+        }
+        Self {
+            _grace: Some(grace),
+            ..self
+        }
+    }
+
+    /// Returns true if a shutdown forbids a further request.
+    pub(super) fn is_too_late(&self) -> bool {
+        self.client.context.shutdown.has_reached(self.refused_from)
+    }
+
+    /// Returns once [`is_too_late`](Self::is_too_late). Cancel safe.
+    pub(super) async fn too_late(&self) {
+        self.client.context.shutdown.reached(self.refused_from).await;
     }
 
     /// Like [`JobClient::request`].
     pub(super) async fn request<T: Send + 'static>(self, request: impl StoreRequest<T>) -> Result<T, LockError> {
-        let client = self.client.clone();
-        let reply = self.request_within(CALLER_TIMEOUT, request).await;
-        reply.map_err(|failure| client.error(None, failure))
-    }
-
-    pub(super) async fn request_within<T: Send + 'static>(
-        self,
-        timeout: Duration,
-        request: impl StoreRequest<T>,
-    ) -> BackendResult<T> {
-        let Self { client, unfinished } = self;
+        let Self { client, unfinished, .. } = self;
         // The background task keeps the token, so a caller that is not polled delays no shutdown.
         let read = move |reply| {
             drop(unfinished);
             reply
         };
-        client.request_with(timeout, request, read).await
+        let reply = client.request_with(CALLER_TIMEOUT, request, read).await;
+        reply.map_err(|failure| client.error(None, failure))
     }
 }

@@ -13,6 +13,8 @@ mod releasing;
 pub(crate) mod renewal;
 mod second_release;
 pub(crate) mod state;
+#[cfg(feature = "once")]
+mod store_result;
 pub(crate) mod timer;
 
 use std::fmt;

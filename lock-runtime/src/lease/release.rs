@@ -21,6 +21,8 @@ pub(crate) use crate::lease::releasing::ReleaseOutcome;
 use crate::lease::releasing::{Releasing, Tracked, claim_to_release};
 use crate::lease::second_release::SecondRelease;
 use crate::lease::state::{Ending, LeaseInner};
+#[cfg(feature = "once")]
+use crate::lease::store_result::{Afterwards, store_result};
 use crate::options::Caller;
 use crate::telemetry::metrics::HoldEnd;
 
@@ -55,7 +57,7 @@ impl PendingRelease {
 }
 
 /// Waits for the release. The limit is one second, unless the server is known to be slower. Caching
-/// a result can add one ttl. Cancel safe.
+/// a result can add one ttl, and the wait for its turn. Cancel safe.
 impl Future for PendingRelease {
     type Output = ReleaseOutcome;
 
@@ -292,74 +294,6 @@ pub(super) fn store_result_keeping_lock(leases: &ActiveLeases, lease: &Arc<Lease
 #[cfg(not(feature = "once"))]
 pub(super) fn store_result_keeping_lock(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingRelease> {
     None
-}
-
-/// What the request that caches a result does to the lock.
-#[cfg(feature = "once")]
-#[derive(Clone, Copy)]
-enum Afterwards {
-    Release,
-    KeepLock,
-}
-
-/// Caches the result. Retries for up to one ttl. Returns false if all attempts failed.
-#[cfg(feature = "once")]
-async fn store_result(
-    lease: &LeaseInner,
-    result: &crate::once::record::NewResult,
-    afterwards: Afterwards,
-    background: &Arc<crate::background::runtime::BackgroundRuntime>,
-) -> bool {
-    use crate::backend::{REPLY_TIMEOUT, StoreResult, retry_transient};
-    use crate::background::runtime::{Deadline, Elapsed};
-    use crate::context::warnings::Warning;
-
-    let claim = &lease.claim;
-    let ttl = lease.options.ttl;
-    let Some(results) = &lease.context.capabilities.results else {
-        return false;
-    };
-    let deadline = Deadline::after(background, ttl);
-    let store = |timeout| {
-        let release = match afterwards {
-            Afterwards::Release => Some(lease.after_release()),
-            Afterwards::KeepLock => None,
-        };
-        super::refused_result::store_or_record_refusal(
-            lease,
-            &**results,
-            StoreResult {
-                claim,
-                result,
-                release,
-                ttl,
-            },
-            timeout,
-        )
-    };
-    let retries = retry_transient(&deadline, || store(deadline.left().min(REPLY_TIMEOUT)));
-    // A write without a reply may be lost, so it is repeated. It may also be slow, as the next
-    // would be, so it is still awaited.
-    let mut first_write = std::pin::pin!(store(ttl));
-    let stored = match deadline.within(REPLY_TIMEOUT).limit(&mut first_write).await {
-        Ok(Err(failure)) if !failure.kind.is_final() && !deadline.left().is_zero() => retries.await,
-        Ok(reply) => reply,
-        Err(Elapsed) => tokio::select! {
-            biased;
-            Ok(is_first_result) = first_write => Ok(is_first_result),
-            stored = retries => stored,
-        },
-    };
-    match &stored {
-        Ok(true) => {}
-        Ok(false) => {
-            if let Some(suppressed) = lease.context.warnings.admit(Warning::OtherResultCached) {
-                lease.telemetry.other_result_cached(lease.key(), suppressed);
-            }
-        }
-        Err(failure) => lease.report_not_cached(&failure.reason),
-    }
-    stored.is_ok()
 }
 
 #[cfg(test)]

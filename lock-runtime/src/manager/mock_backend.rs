@@ -39,6 +39,8 @@ pub(crate) struct MockBackend {
     releases: Mutex<VecDeque<Reply<Released>>>,
     /// The replies to the circuit breaker's probes.
     probes: Mutex<VecDeque<Reply<Acquired>>>,
+    #[cfg(feature = "once")]
+    fetches: Mutex<VecDeque<Reply<Option<String>>>>,
     pub(crate) probed_at: Mutex<Vec<Instant>>,
     pub(crate) has_wait_queues: bool,
     /// While this is open, first requests are posted to it, and the test ends them.
@@ -106,6 +108,12 @@ impl MockBackend {
 
     pub(crate) fn probes(self, replies: impl IntoIterator<Item = Reply<Acquired>>) -> Self {
         self.probes.lock().unwrap().extend(replies);
+        self
+    }
+
+    #[cfg(feature = "once")]
+    pub(crate) fn fetches(self, replies: impl IntoIterator<Item = Reply<Option<String>>>) -> Self {
+        self.fetches.lock().unwrap().extend(replies);
         self
     }
 
@@ -237,11 +245,28 @@ async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> BackendResul
     }
 }
 
+#[cfg(feature = "once")]
+impl crate::backend::ResultBackend for MockBackend {
+    fn store<'a>(&'a self, _: crate::backend::StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(reply(None, timeout))
+    }
+
+    fn fetch<'a>(&'a self, _name: &'a str, _bytes: usize, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        Box::pin(reply(self.fetches.lock().unwrap().pop_front(), timeout))
+    }
+
+    fn forget<'a>(&'a self, _name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(reply(None, timeout))
+    }
+}
+
 impl Backend for MockBackend {
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             has_shared_holders: true,
             has_wait_queues: self.has_wait_queues,
+            #[cfg(feature = "once")]
+            results: Some(self),
             ..Capabilities::default()
         }
     }

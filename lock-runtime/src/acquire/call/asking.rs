@@ -51,8 +51,14 @@ impl AcquireCall<'_> {
             .as_ref()
             .map(|queue| self.next_position(&outgoing.claim, queue, sent));
         self.skip_wait_for_long_outage(sent);
+        if self.limits.is_in_second_attempt()
+            && let Some(credentials) = &self.acquirer.context().credentials
+        {
+            credentials.distrust_running_call();
+        }
         let timeout = self.limits.reply_timeout(sent, self.latency());
         let mut request = Request::first(self.id, outgoing.claim.clone(), self.options, sent, timeout);
+        request.may_be_interrupted = self.limits.may_excuse_pause();
         request.acquire.waited = outgoing.waited;
         request.acquire.queue = self.position.as_ref().map(|position| position.request);
         // A store pauses for a part of `max_wait`, to give other processes a turn. Behind a dropped
@@ -181,6 +187,7 @@ impl AcquireCall<'_> {
     fn read_reply(&mut self, claim: Claim, reply: Reply, timing: Timing) -> Result<State, LockError> {
         if reply.is_ok() {
             self.failing = None;
+            self.limits.record_reply();
             let context = self.acquirer.context();
             context.backend_replied(timing.replied, &Telemetry::DISABLED);
         }
@@ -193,8 +200,8 @@ impl AcquireCall<'_> {
                 };
                 Ok(State::Granted(Box::new(grant)))
             }
-            Ok(Acquired::Cached(Some(record))) => Ok(State::Done(Acquisition::Cached(record))),
-            Ok(Acquired::Cached(None)) => Err(self.interrupted()),
+            Ok(Acquired::Cached(record)) => Ok(State::Done(Acquisition::Cached(record))),
+            Ok(Acquired::LargeResult { .. }) => Err(self.interrupted()),
             Ok(Acquired::Refused(refusal)) => Ok(State::Refused(refusal, timing)),
             Err(failure) => Ok(State::Failed(failure, timing)),
         }

@@ -7,7 +7,7 @@ use super::{AcquireCall, Acquisition, State};
 use crate::acquire::grant::Timing;
 use crate::acquire::queue::LastReply;
 use crate::acquire::request::Failure;
-use crate::acquire::time_limits::{AfterFailure, Evidence};
+use crate::acquire::time_limits::AfterFailure;
 use crate::acquire::unlocked::Unlocked;
 use crate::backend::{Away, BackendError, BackendErrorKind};
 use crate::context::outage::log::{FailingOperation, FailureGuard};
@@ -27,9 +27,10 @@ impl AcquireCall<'_> {
     pub(super) fn retry_or_give_up(&mut self, failure: Failure, timing: Timing) -> Result<State, LockError> {
         let error = match failure {
             Failure::Error(error) => error,
-            Failure::Interrupted => {
+            Failure::Interrupted(stalled) => {
                 self.renew_claim()?;
-                self.limits.exclude(timing.latency());
+                self.limits.join_outage(timing.sent);
+                self.limits.excuse_pause(stalled);
                 self.next_request = timing.replied;
                 return Ok(State::Checking);
             }
@@ -38,24 +39,19 @@ impl AcquireCall<'_> {
         self.renew_claim()?;
         self.log_failure(&error, timing);
         let now = self.now();
-        let next = if self.options.on_unavailable == OnUnavailable::Run && error.away != Away::No {
-            let evidence = self.evidence(&error, timing);
-            self.limits.after_outage(evidence, timing, now, self.latency())
+        // The backlog of an outage can keep a second attempt from being sent, as if it were slow.
+        let away = match error.away {
+            Away::No if error.kind == BackendErrorKind::Overloaded && self.limits.has_met_outage() => Away::Slow,
+            away => away,
+        };
+        let next = if self.options.on_unavailable == OnUnavailable::Run && away != Away::No {
+            let outages = &self.acquirer.context().outages;
+            let away_from = outages.away_from(self.keys.all(), timing.replied);
+            self.limits.after_outage(away, away_from, timing, now, self.latency())
         } else {
             self.limits.after_failure(error.kind, timing, now)
         };
         self.retry_or_return(next, error)
-    }
-
-    fn evidence(&self, error: &BackendError, timing: Timing) -> Evidence {
-        let outages = &self.acquirer.context().outages;
-        if !error.is_away() || !outages.is_away(self.keys.all(), timing.replied) {
-            Evidence::Missing
-        } else if error.away == Away::Silent || !self.limits.is_failing() {
-            Evidence::Confirmed
-        } else {
-            Evidence::Conclusive
-        }
     }
 
     fn tell_queue(&self, error: &BackendError, timing: Timing) -> Result<(), LockError> {

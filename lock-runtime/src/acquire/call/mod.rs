@@ -286,7 +286,7 @@ impl<'a> AcquireCall<'a> {
     fn skip_wait_for_long_outage(&mut self, now: BootInstant) {
         let outages = &self.acquirer.context().outages;
         if self.options.on_unavailable == OnUnavailable::Run && outages.is_long(self.keys.all(), now) {
-            self.limits.begin_second_attempt();
+            self.limits.skip_to_second_attempt(now);
         }
     }
 }

@@ -23,8 +23,8 @@ impl AcquireCall<'_> {
     pub(super) async fn sleep(&mut self, until: BootInstant) -> Result<State, LockError> {
         let event = self.next_event(until).await;
         let overslept = self.now().since(until);
-        if overslept > REPLY_GRACE {
-            self.limits.exclude(overslept);
+        if overslept > REPLY_GRACE && self.limits.is_failing() {
+            self.limits.excuse_pause(overslept);
         }
         match event {
             Event::Timer | Event::Change => Ok(State::Checking),

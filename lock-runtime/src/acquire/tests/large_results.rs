@@ -1,4 +1,4 @@
-//! Tests that concurrent calls share the fetch of a large cached result.
+//! Tests which calls get a cached result with their acquire, and that the others share a fetch.
 
 use futures_util::future::join_all;
 
@@ -6,11 +6,15 @@ use super::*;
 use crate::manager::mock_backend::Reply;
 
 fn copy(text: &str) -> Reply<Acquired> {
-    (ms(100), Ok(Acquired::Cached(Some(text.into()))))
+    (ms(100), Ok(Acquired::Cached(text.into())))
 }
 
 fn too_long() -> Reply<Acquired> {
-    (ms(10), Ok(Acquired::Cached(None)))
+    (ms(10), Ok(Acquired::LargeResult { bytes: 100_000 }))
+}
+
+fn fetched(text: &str) -> Reply<Option<String>> {
+    (ms(100), Ok(Some(text.to_owned())))
 }
 
 /// Makes a call with `once` after `start` milliseconds, and returns the cached result.
@@ -25,27 +29,49 @@ async fn result_of(manager: &Arc<ManagerInner>, start: u64) -> String {
     }
 }
 
+fn limits(backend: &MockBackend) -> Vec<usize> {
+    let requests = backend.parameters.lock().unwrap();
+    requests.iter().map(|request| request.max_result_len.unwrap()).collect()
+}
+
 #[tokio::test(start_paused = true)]
 async fn call_shares_only_fetch_sent_after_it_began() {
-    let replies = [copy("old"), too_long(), too_long(), too_long(), copy("new")];
-    let (backend, manager) = MockBackend::default().acquires(replies).manager();
+    let backend = MockBackend::default().acquires([copy("old"), too_long(), too_long(), too_long()]);
+    let (backend, manager) = backend.fetches([fetched("new")]).manager();
     let results = join_all([0, 0, 20, 40].map(|start| result_of(&manager, start))).await;
     assert_eq!(results, ["old", "old", "new", "new"]);
     let acquirer = manager.acquirer(&Key::from("k")).unwrap();
     assert!(
-        acquirer.large_results.by_name.lock().is_empty(),
+        acquirer.large_results.state.lock().by_name.is_empty(),
         "the result was not freed"
     );
-    let requests = backend.parameters.lock().unwrap();
-    let limits = requests.iter().map(|request| request.max_result_len.unwrap());
-    assert!(limits.eq([usize::MAX, 4_096, 4_096, 4_096, usize::MAX]));
+    assert_eq!(limits(&backend), [usize::MAX, 32_768, 21_845, 16_384]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn large_fetch_stays_shared_after_other_call_returns() {
-    let small = (ms(10), Ok(Acquired::Cached(Some("small".into()))));
-    let replies = [copy("old"), small, too_long(), copy("new")];
-    let (backend, manager) = MockBackend::default().acquires(replies).manager();
+    let small = (ms(10), Ok(Acquired::Cached("small".into())));
+    let backend = MockBackend::default().acquires([copy("old"), small, too_long()]);
+    let (backend, manager) = backend.fetches([fetched("new")]).manager();
     join_all([0, 0, 20].map(|start| result_of(&manager, start))).await;
-    assert_eq!(backend.parameters.lock().unwrap()[2].max_result_len, Some(4_096));
+    assert_eq!(limits(&backend)[2], 32_768);
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_asks_again_if_result_has_gone_before_its_fetch() {
+    let backend = MockBackend::default().acquires([too_long(), copy("next")]);
+    let (_, manager) = backend.fetches([(ms(10), Ok(None))]).manager();
+    assert_eq!(result_of(&manager, 0).await, "next");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_call_takes_any_result_unless_link_is_slow() {
+    let large = "x".repeat(1_000_000);
+    let slow = (ms(2_000), Ok(Acquired::Cached(large.as_str().into())));
+    let backend = MockBackend::default().acquires([copy(&large), slow, too_long(), copy(&large)]);
+    let (backend, manager) = backend.fetches([fetched(&large)]).manager();
+    for _ in 0..4 {
+        result_of(&manager, 1).await;
+    }
+    assert_eq!(limits(&backend), [usize::MAX, usize::MAX, 65_536, usize::MAX]);
 }

@@ -74,11 +74,68 @@ async fn one_failure_is_no_evidence_whatever_the_limits_are() {
             let (_, manager) = MockBackend::default().acquires(replies).manager();
             assert_eq!(call_with(&manager, &options).await.0, Outcome::Locked);
         }
-        let (backend, manager) = MockBackend::default()
-            .acquires((0..9).map(|_| (ms(5), unsent())))
-            .manager();
-        assert_eq!(call_with(&manager, &options).await.0, Outcome::Unlocked);
-        assert_eq!(backend.requests().len(), 2);
+        let refuses = always(ms(5), unsent);
+        let (outcome, took) = call_with(&refuses, &options).await;
+        assert_eq!(outcome, Outcome::Unlocked);
+        assert!((ms(1_505)..ms(1_515)).contains(&took), "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn brief_cut_is_no_outage_although_server_has_refused_requests_before() {
+    let refusal = || (ms(100), failed(BackendErrorKind::Unconfirmed, Applied::No));
+    let replies = [refusal(), refusal(), (AT_ONCE, Ok(BUSY))];
+    let cut = [(ms(150), unsent()), (ms(150), unsent())];
+    let replies = replies.into_iter().chain(cut).chain((0..9).map(|_| (ms(40), Ok(BUSY))));
+    let (_, manager) = MockBackend::default().acquires(replies).manager();
+    for _ in 0..3 {
+        assert!(acquire(&manager, &CallOptions::fail()).await.is_err());
+    }
+    sleep(ms(8_000)).await;
+    let options = CallOptions::retry().wait(ms(100));
+    assert_eq!(optional(&manager, options).await.0, Outcome::Conflict);
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_try_that_was_cut_short_is_repeated_if_server_is_back() {
+    let slow = || Err(BackendError::unknown(Away::Slow, "no reply"));
+    for cut_short in [slow(), failed(BackendErrorKind::Overloaded, Applied::NotSent)] {
+        let replies = [(LONG, unknown()), (ms(1_000), unknown()), (ms(450), cut_short)];
+        let backend = MockBackend::default().acquires(replies.into_iter().chain([(ms(900), Ok(granted()))]));
+        assert_eq!(
+            optional(&backend.manager().1, CallOptions::fail()).await.0,
+            Outcome::Locked
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_try_that_was_cut_short_does_not_hide_refusals() {
+    let refusals = (0..3).map(|_| (ms(200), failed(BackendErrorKind::Unconfirmed, Applied::No)));
+    let slow = (0..9).map(|_| (ms(700), Err(BackendError::unknown(Away::Slow, "no reply"))));
+    let (_, manager) = MockBackend::default().acquires(refusals.chain(slow)).manager();
+    let options = CallOptions::retry().wait(ms(1));
+    assert_eq!(optional(&manager, options).await.0, Outcome::Unlocked);
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_of_starved_process_ends_within_three_times_its_limit() {
+    for (runs, pause) in [(200, 300), (100, 900), (500, 2_500)] {
+        for options in [CallOptions::fail(), CallOptions::fail().run_when_unavailable()] {
+            for manager in [MockBackend::default().manager().1, always(AT_ONCE, unsent)] {
+                let starve = async {
+                    for _ in 0..15_000 / (runs + pause) {
+                        sleep(ms(runs)).await;
+                        tokio::time::advance(ms(pause)).await;
+                    }
+                };
+                let options = resolved(&options);
+                tokio::select! {
+                    (outcome, _) = call_with(&manager, &options) => assert_ne!(outcome, Outcome::Locked),
+                    () = starve => panic!("the call has not ended with pauses of {pause} ms"),
+                }
+            }
+        }
     }
 }
 

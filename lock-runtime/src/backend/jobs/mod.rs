@@ -70,6 +70,9 @@ pub(crate) const WORKER_STOPPED: &str =
 /// The record also stops a late retry of `enqueue` from adding the job again.
 pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
 
+/// A large reply to a poll has this many bytes of payloads, and at most one more job.
+pub(crate) const LARGE_REPLY_BYTES: usize = 256 * 1024;
+
 /// An unsupported job dies this long after the first worker reports it.
 pub(crate) const MAX_UNSUPPORTED_TIME: Duration = Duration::from_secs(3_600);
 /// The start of the error text of a job that stayed unsupported for [`MAX_UNSUPPORTED_TIME`]. The
@@ -92,6 +95,14 @@ pub(crate) struct NewJob {
     /// all jobs of a batch.
     pub(crate) limit: u64,
     pub(crate) due: DueTime,
+}
+
+impl NewJob {
+    /// Returns about how many bytes the job adds to a request.
+    pub(crate) fn bytes(&self) -> usize {
+        const ID_AND_SETTINGS: usize = 128;
+        self.group.len() + self.payload.len() + ID_AND_SETTINGS
+    }
 }
 
 /// Returns the job by which a store recognizes a batch that it has stored or withdrawn: the last
@@ -143,6 +154,31 @@ pub(crate) struct LeaseJobsRequest {
     /// An unsupported job becomes a dead letter after this long, if every worker has checked it.
     /// A worker counts for as long after its last request.
     pub(crate) max_unsupported_time: Duration,
+    pub(crate) reply_size: ReplySize,
+}
+
+/// How many bytes of jobs the reply to a poll may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplySize {
+    /// Few. A store whose polls share a connection with locks leaves a larger job in the queue.
+    Small,
+    /// The poll is a large [transfer](crate::backend::transfer). It gets any job.
+    Large,
+}
+
+impl LeaseJobsRequest {
+    /// The reply has no further job once it has this many bytes of payloads.
+    pub(crate) fn max_bytes(&self) -> usize {
+        match self.reply_size {
+            ReplySize::Small => self.small_reply_bytes(),
+            ReplySize::Large => LARGE_REPLY_BYTES,
+        }
+    }
+
+    /// Polls overlap, but they ask for no more jobs together than the worker has slots.
+    pub(crate) fn small_reply_bytes(&self) -> usize {
+        16 * 1024 + 512 * self.tokens.len()
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -160,6 +196,8 @@ pub(crate) struct LeasedJobs {
     /// Contains the number of jobs that became dead letters as a result.
     pub(crate) lost_to_eviction: Option<u64>,
     pub(crate) duty: PollDuty,
+    /// True if a job was left in the queue, because it did not fit into a small reply.
+    pub(crate) has_skipped_large_job: bool,
 }
 
 /// For whom a worker looks for the jobs that nothing announces, until its next poll.
@@ -557,6 +595,11 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply>;
 
+    /// Like [`find`](Self::find), but the record may have an empty payload.
+    fn find_state(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {
+        self.find(id, timeout)
+    }
+
     /// Deletes a job, unless it is running.
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation>;
 
@@ -564,9 +607,9 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     #[cfg(feature = "__admin")]
     fn cancel_waiting(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
 
-    /// Cancels a job whose `enqueue` got no reply. If that request arrives later, it is ignored
-    /// if this is its [`representative`].
-    fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
+    /// Cancels the jobs of a batch whose `enqueue` got no reply, in this order. If that request
+    /// arrives later, it is ignored if its [`representative`] is among them.
+    fn withdraw(&self, ids: &[Uuid], timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately.
     /// A job that waits for its next attempt only becomes due. Returns false for any other job.

@@ -82,7 +82,7 @@ impl Acquire {
         let client = &self.shared.client;
         let key = &self.key;
         if let Some(result) = self.result_before_acquire().await? {
-            return Ok(Acquired::Cached(Some(result)));
+            return Ok(Acquired::Cached(result));
         }
         self.shared.finish_releases(key, self.stall_timeout).await?;
         let requested = self.clock.now();
@@ -107,7 +107,7 @@ impl Acquire {
             let releases = &self.shared.releases;
             let send = self.begin_release().sender();
             drop(releases.release(AfterRelease::Nothing, self.request.ttl, send).await);
-            return Ok(Acquired::Cached(Some(result?)));
+            return Ok(Acquired::Cached(result?));
         }
         key.turn.lock().record_grant(requested);
         let mut recent_keys = self.shared.recent_keys.lock();

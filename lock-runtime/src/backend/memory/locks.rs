@@ -269,7 +269,7 @@ impl LockTableState {
         {
             let record = Arc::clone(&cached.record);
             self.leave_queue(claim.name(), &claim.value, now);
-            return Acquired::Cached(Some(record));
+            return Acquired::Cached(record);
         }
         // A claim has the same arrival in all queues, or two claims could wait for each other.
         let mut since = self.next_arrival(now.minus(request.waited));

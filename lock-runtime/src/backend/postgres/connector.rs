@@ -20,6 +20,8 @@ use super::statements::Batch;
 use super::subscriptions::Subscriptions;
 use super::{privileges, schema_warnings};
 use crate::backend::{Applied, Away, BackendError, BackendResult};
+use crate::background::clock::Clock;
+use crate::background::hedge::hedged;
 use crate::background::runtime::RuntimeRef;
 
 #[derive(Default)]
@@ -62,6 +64,10 @@ impl Connector {
         self.hosts.connect_timeout().unwrap_or_default()
     }
 
+    pub(super) fn record_reply(&self) {
+        self.last_reply.store(Clock::Real.now().as_nanos(), Ordering::Relaxed);
+    }
+
     /// Builds the error of a request that has timed out while it waited for a session.
     pub(super) fn not_sent(&self) -> BackendError {
         let mut failure = no_reply(Applied::NotSent);
@@ -92,19 +98,8 @@ impl Connector {
         // Connecting and logging in take up to eight round trips. Allow time for nine.
         let usual = OPEN_TIMEOUT.max(latency.unwrap_or_default() * 9);
         let longest = usual.max(self.first_timeout());
-        let open = |timeout| self.hosts.connect(&self.topics, timeout);
-        // If the first attempt is slow, start a second one, because the first may have begun during
-        // an outage. Keep the first running too, because the server may just be slow. The URL's
-        // timeout must not delay the second, or one login that hangs could last forever.
-        let second = async {
-            sleep(usual).await;
-            open(longest).await
-        };
-        let connection = tokio::select! {
-            biased;
-            connection = open(longest * 2) => connection,
-            connection = second => connection,
-        }?;
+        let pause = || sleep(self.background.login_hedge_delay());
+        let connection = hedged(pause, || self.hosts.connect(&self.topics, longest * 2)).await?;
         if let Some(background) = self.background.get() {
             background.latency.record_login(connection.round_trip);
         }

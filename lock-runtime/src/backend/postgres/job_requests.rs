@@ -15,7 +15,7 @@ use crate::backend::jobs::{
 };
 
 /// No more jobs are added to a reply once its payloads exceed this size.
-const MAX_REPLY_BYTES: u32 = 4 * 1024 * 1024;
+const MAX_REPLY_BYTES: usize = 4 * 1024 * 1024;
 /// The cap on the offset of a job listing. It is larger than any real offset, but small enough that
 /// `offset + limit` cannot overflow on the server.
 const MAX_OFFSET: u64 = 1 << 62;
@@ -58,7 +58,7 @@ pub(super) enum Request<'a> {
         min_attempts: u32,
         max_stalls: u32,
         max_delay_ms: u64,
-        max_bytes: u32,
+        max_bytes: usize,
     },
     SignOff {
         worker_id: Uuid,
@@ -92,7 +92,7 @@ pub(super) enum Request<'a> {
         state: &'static str,
         offset: u64,
         limit: u32,
-        max_bytes: u32,
+        max_bytes: usize,
     },
     #[cfg(feature = "__admin")]
     ListGroup {
@@ -105,6 +105,11 @@ pub(super) enum Request<'a> {
     },
     Find {
         id: Uuid,
+    },
+    #[serde(rename = "find")]
+    FindState {
+        id: Uuid,
+        omits_payload: bool,
     },
     Cancel {
         id: Uuid,
@@ -186,7 +191,7 @@ impl<'a> Request<'a> {
             min_attempts: MIN_ATTEMPTS_AFTER_DEATHS,
             max_stalls: MAX_STALLS,
             max_delay_ms: millis(MAX_RETRY_DELAY),
-            max_bytes: MAX_REPLY_BYTES,
+            max_bytes: request.max_bytes(),
         }
     }
 
@@ -315,6 +320,7 @@ impl Leased {
             payload: job.payload,
         };
         Some(LeasedJobs {
+            has_skipped_large_job: false,
             leased: self.leased.into_iter().map(Job::into_leased).collect::<Option<_>>()?,
             dead: self.dead.into_iter().map(dead).collect(),
             unsupported: self.unsupported.into_iter().map(unsupported).collect(),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use futures_util::{FutureExt, TryFutureExt};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
@@ -69,6 +70,15 @@ impl PostgresJobBackend {
 
 fn read<R: 'static, T: 'static>(reply: Reply<R>, convert: fn(R) -> Option<T>) -> Reply<T> {
     Box::pin(reply.map(move |reply| convert(reply?).ok_or_else(unreadable_reply)))
+}
+
+fn found(reply: Option<Found>) -> Option<FindReply> {
+    match reply {
+        None => Some(FindReply::Nothing),
+        Some(Found::Job(job)) => Some(FindReply::Job(Box::new(job.into_record()?))),
+        Some(Found::Ended(how)) if how == "done" => Some(FindReply::Done),
+        Some(Found::Ended(how)) => (how == "cancelled").then_some(FindReply::Cancelled),
+    }
 }
 
 /// Returns what the SQL procedures `enqueue` and `enqueue_all` take for `job`.
@@ -180,12 +190,12 @@ impl JobBackend for PostgresJobBackend {
     }
 
     fn find(&self, id: Uuid, timeout: Duration) -> Reply<FindReply> {
-        read(self.query(Request::Find { id }, timeout), |found| match found {
-            None => Some(FindReply::Nothing),
-            Some(Found::Job(job)) => Some(FindReply::Job(Box::new(job.into_record()?))),
-            Some(Found::Ended(how)) if how == "done" => Some(FindReply::Done),
-            Some(Found::Ended(how)) => (how == "cancelled").then_some(FindReply::Cancelled),
-        })
+        read(self.query(Request::Find { id }, timeout), found)
+    }
+
+    fn find_state(&self, id: Uuid, timeout: Duration) -> Reply<FindReply> {
+        let omits_payload = true;
+        read(self.query(Request::FindState { id, omits_payload }, timeout), found)
     }
 
     fn cancel(&self, id: Uuid, timeout: Duration) -> Reply<Cancellation> {
@@ -204,8 +214,9 @@ impl JobBackend for PostgresJobBackend {
         Box::pin(reply.map_ok(|reply: Option<String>| reply.as_deref() == Some("cancelled")))
     }
 
-    fn withdraw(&self, id: Uuid, timeout: Duration) -> Reply<()> {
-        Box::pin(self.change(Request::Withdraw { id }, timeout).map_ok(|IgnoredAny| ()))
+    fn withdraw(&self, ids: &[Uuid], timeout: Duration) -> Reply<()> {
+        let withdraw = |&id| self.change::<IgnoredAny>(Request::Withdraw { id }, timeout);
+        Box::pin(try_join_all(ids.iter().map(withdraw)).map_ok(drop))
     }
 
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> Reply<bool> {

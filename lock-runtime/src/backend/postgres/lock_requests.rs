@@ -235,8 +235,7 @@ pub(super) enum AcquireReply {
         had_position: bool,
     },
     Cached {
-        #[serde(rename = "cached")]
-        _cached: bool,
+        bytes: usize,
         result: Option<String>,
     },
 }
@@ -271,7 +270,10 @@ impl AcquireReply {
                     had_position,
                 }))
             }
-            Self::Cached { result, .. } => Some(Acquired::Cached(result.map(Into::into))),
+            Self::Cached { bytes, result } => Some(match result {
+                Some(record) => Acquired::Cached(record.into()),
+                None => Acquired::LargeResult { bytes },
+            }),
         }
     }
 }

@@ -499,7 +499,14 @@ impl ResultBackend for PostgresBackend {
             result: &request.result.record,
             result_ms: json::millis(request.result.ttl),
         });
-        self.send(Request::ReleaseWithResult(release), timeout)
+        let kind = Kind::of_result(request.result.record.len());
+        let request = Request::ReleaseWithResult(release).into();
+        Box::pin(self.database.pool.request(kind, request, timeout))
+    }
+
+    fn fetch<'a>(&'a self, key: &'a str, bytes: usize, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        let request = Request::Recall { kind: "result", key }.into();
+        Box::pin(self.database.pool.request(Kind::of_result(bytes), request, timeout))
     }
 
     #[cfg(feature = "__admin")]

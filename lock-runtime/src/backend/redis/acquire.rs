@@ -336,5 +336,5 @@ fn granted_by_set(replies: &Replies) -> Option<Success> {
 fn granted_by_script(replies: &Replies) -> Option<Success> {
     let reply = replies.get(0).filter(|reply| reply::is_granted_or_cached(reply))?;
     let acquired = reply::acquired(reply, 1).ok()??;
-    (acquired != Acquired::Cached(None)).then_some(Success::Acquired(acquired))
+    (!matches!(acquired, Acquired::LargeResult { .. })).then_some(Success::Acquired(acquired))
 }

@@ -48,7 +48,10 @@ pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquir
             fences: fence(first).map(|first| Fences { first, count })?,
             free_permits: u32::try_from(*free_permits).map_err(|_| unexpected(reply))?,
         },
-        (b"cached", record) => Acquired::Cached(record.first().and_then(text).map(Into::into)),
+        (b"cached", [Value::Int(bytes)]) => Acquired::LargeResult {
+            bytes: usize::try_from(*bytes).map_err(|_| unexpected(reply))?,
+        },
+        (b"cached", [record]) => Acquired::Cached(text(record).ok_or_else(|| unexpected(reply))?.into()),
         (
             b"refused" | UNQUEUED,
             [

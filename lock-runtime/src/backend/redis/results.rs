@@ -42,6 +42,10 @@ impl ResultBackend for RedisBackend {
         })
     }
 
+    fn fetch<'a>(&'a self, name: &'a str, bytes: usize, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        Box::pin(async move { self.read_confirmed_result(name, bytes, &self.deadline(timeout)?).await })
+    }
+
     #[cfg(feature = "__admin")]
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
         Box::pin(self.read_result(name, timeout))
@@ -73,9 +77,14 @@ impl RedisBackend {
         Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
     }
 
-    /// Returns the cached result, once the replicas have it too.
-    async fn read_confirmed_result(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<String>> {
-        let get = as_script(&command(("GET", self.names().result(name))));
+    /// Returns the cached result, once the replicas have it too. `bytes` is its size, if known.
+    async fn read_confirmed_result(
+        &self,
+        name: &str,
+        bytes: usize,
+        deadline: &Deadline,
+    ) -> BackendResult<Option<String>> {
+        let get = as_script(&command(("GET", self.names().result(name)))).transferring(bytes);
         let get = get.confirmed_if(|record| *record != Value::Nil, self.any_writes(name));
         let record = retry_transient(deadline, || self.0.topology.run(name, &get, deadline)).await?;
         Ok(reply::text(&record))
@@ -90,7 +99,7 @@ impl RedisBackend {
         ttl: Duration,
         deadline: &Deadline,
     ) -> BackendResult<Acquired> {
-        let result = self.read_confirmed_result(claim.name(), deadline).await;
+        let result = self.read_confirmed_result(claim.name(), 0, deadline).await;
         let Some(record) = result.map_err(BackendError::in_later_step)? else {
             return Ok(acquired);
         };
@@ -98,7 +107,7 @@ impl RedisBackend {
             // A failed release is retried in the background.
             drop(self.release(claim, Release::new(AfterRelease::Nothing), ttl).await);
         }
-        Ok(Acquired::Cached(Some(record.into())))
+        Ok(Acquired::Cached(record.into()))
     }
 
     /// Tells a result that is too large from an outage: the server answers a small request each
@@ -128,6 +137,7 @@ impl RedisBackend {
             let script = self
                 .release_with_key(name, Some(self.names().result(name)), claim.value.text(), after)
                 .arg(("result", &result.record, millis(result.ttl)))
+                .transferring(result.record.len())
                 .confirmed_if(|_| true, self.any_writes(name));
             if let Some(reply) = unless_forbidden(self.0.topology.run_unsplit(name, &script, deadline).await)? {
                 return Ok(reply == Value::Int(1));
@@ -146,9 +156,12 @@ impl RedisBackend {
         let topology = &self.0.topology;
         let key = names.result(name);
         let set = command(("SET", key, &result.record, "NX", "PX", millis(result.ttl)));
-        let set = as_script(&set).confirmed_if(|reply| *reply != Value::Nil, Writes::Own);
+        let bytes = result.record.len();
+        let set = as_script(&set)
+            .transferring(bytes)
+            .confirmed_if(|reply| *reply != Value::Nil, Writes::Own);
         let is_first = topology.run(name, &set, deadline).await? != Value::Nil
-            || self.read_confirmed_result(name, deadline).await?.as_ref() == Some(&result.record);
+            || self.read_confirmed_result(name, bytes, deadline).await?.as_ref() == Some(&result.record);
         if let Some(after) = request.release {
             // A failed release is retried in the background.
             drop(self.release(claim, Release::new(after), request.ttl).await);

@@ -87,9 +87,15 @@ impl Outages {
         self.apply(&[], Event::ProbesFailed, now);
     }
 
-    /// Returns true if there is enough evidence that the server of `keys` is away.
+    /// If two failures confirm that the server of `keys` is away, returns from when on a body may
+    /// run without its lock.
+    pub(crate) fn away_from(&self, keys: &[Key], now: BootInstant) -> Option<BootInstant> {
+        self.state_of(keys, now).confirmed().map(Outage::away_from)
+    }
+
+    /// Returns true once that time has come.
     pub(crate) fn is_away(&self, keys: &[Key], now: BootInstant) -> bool {
-        self.state_of(keys, now).confirmed().is_some()
+        self.away_from(keys, now).is_some_and(|from| from <= now)
     }
 
     /// Returns true if the server of `keys` has failed, and all requests have been failing for so
@@ -115,7 +121,7 @@ impl Outages {
     /// failed to reply. A server that refuses requests is worth asking: it can report a conflict.
     pub(crate) fn recent_silence(&self, keys: &[Key], now: BootInstant) -> Option<BackendError> {
         let outage = self.state_of(keys, now).confirmed()?;
-        if outage.away == Away::Refusing {
+        if outage.away == Away::Refusing || now < outage.away_from() {
             return None;
         }
         let is_recent = now.since(outage.failed_at) < GAP || self.rejection(now).is_some();

@@ -10,12 +10,16 @@
 //!
 //! any state ── a grant, or 30 s without a failure ──────────────────► Up
 //! any state ── another reply, unless the server refuses requests ───► Up
+//! any state ── any reply after 5 s without a failure ───────────────► Up
 //! ```
 //!
 //! One failure is no evidence, because a single connection can break at any time. The second must
 //! be that of a request which began after the first had failed. A refusal does not confirm silence,
 //! because it is a reply. A server that is read-only or out of memory still reports conflicts, so
-//! only a grant ends such an outage.
+//! a reply does not end such an outage at once.
+//!
+//! No body runs without its lock until requests have been failing for 1.5 s without a gap. So a
+//! brief cut is no outage, whatever was known before it.
 //!
 //! A call starts the probes 3 s after the outage began, or after the last way out of `Down`. The
 //! circuit breaker is open in `Down`, once the outage has lasted for 5 s. Only the backend as a
@@ -33,6 +37,8 @@ const PROBES_AFTER: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Only calls start probes, so after this long without a call, the outage may have ended unseen.
 pub(super) const GAP: Duration = Duration::from_millis(1_500);
+/// A proxy that restarts, or a connection that is replaced, is back sooner.
+const BRIEF_OUTAGE: Duration = Duration::from_millis(1_500);
 /// How long a failure counts as evidence.
 const MEMORY: Duration = Duration::from_secs(30);
 
@@ -52,6 +58,8 @@ pub(super) enum State {
 pub(super) struct Outage {
     /// When the first failed request was sent.
     pub(super) since: BootInstant,
+    /// Since when requests have been failing without a [`GAP`].
+    unbroken_since: BootInstant,
     /// When the last request has failed. In `Suspected`, this is the first failure.
     pub(super) failed_at: BootInstant,
     /// How that request has failed.
@@ -60,6 +68,12 @@ pub(super) struct Outage {
     last_call: BootInstant,
     /// The earliest time of the next probes.
     next_probe: BootInstant,
+}
+
+impl Outage {
+    pub(super) fn away_from(self) -> BootInstant {
+        self.unbroken_since.plus(BRIEF_OUTAGE)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,7 +128,7 @@ impl State {
         let Some(mut outage) = self.outage() else {
             return Self::Up;
         };
-        if outage.away != Away::Refusing {
+        if outage.away != Away::Refusing || now.since(outage.failed_at) >= LONG_OUTAGE {
             return Self::Up;
         }
         outage.next_probe = now.plus(PROBES_AFTER);
@@ -125,7 +139,14 @@ impl State {
     }
 
     fn after_failure(self, sent: BootInstant, away: Away, now: BootInstant) -> Self {
-        let failed = |outage| Outage {
+        // Silence has begun with its request. Any other failure may have only just happened.
+        let began = if away == Away::Silent { sent } else { now };
+        let failed = |outage: Outage| Outage {
+            unbroken_since: if sent.since(outage.failed_at) < GAP {
+                outage.unbroken_since
+            } else {
+                began
+            },
             failed_at: now,
             away,
             ..outage
@@ -133,6 +154,7 @@ impl State {
         match self {
             Self::Up => Self::Suspected(Outage {
                 since: sent,
+                unbroken_since: began,
                 failed_at: now,
                 away,
                 last_call: now,
@@ -284,6 +306,30 @@ mod tests {
             (fails(Away::Refusing, 4_000, 4_100),    ["Suspected", "Away",      "Away", "Down"]),
             (fails(Away::Unreachable, 4_000, 4_100), ["Suspected", "Away",      "Away", "Down"]),
         ]);
+    }
+
+    #[test]
+    fn replies_end_refusals_after_5_s() {
+        let [_, _, away, _] = histories(Away::Refusing);
+        let after_reply_at = |time| name(after(&[&away[..], &[(time, Event::Replied)]].concat()).0);
+        assert_eq!([8_999, 9_000].map(after_reply_at), ["Away", "Up"]);
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn server_is_away_after_1500_ms_of_failures_without_gap() {
+        use Away::{Refusing, Silent, Unreachable};
+
+        let table: [(&[Timed], u64); 5] = [
+            (&[fails(Unreachable, 0, 40), fails(Unreachable, 50, 60)],                            1_540),
+            (&[fails(Silent, 0, 700),     fails(Silent, 700, 1_700)],                             1_500),
+            (&[fails(Refusing, 0, 0),     fails(Refusing, 9, 9), fails(Unreachable, 1_508, 1_508)], 1_500),
+            (&[fails(Refusing, 0, 0),     fails(Refusing, 9, 9), fails(Unreachable, 1_509, 1_509)], 3_009),
+            (&[fails(Silent, 0, 4_500),   fails(Silent, 20_000, 20_500)],                         21_500),
+        ];
+        for (events, expected) in table {
+            assert_eq!(after(events).0.confirmed().map(Outage::away_from), Some(at(expected)), "{events:?}");
+        }
     }
 
     #[test]

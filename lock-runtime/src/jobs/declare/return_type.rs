@@ -2,7 +2,7 @@
 
 use crate::call::return_type::{CarriesLockError, Fallible, Lockable};
 use crate::error::LockError;
-use crate::jobs::id::JobId;
+use crate::job_id::JobId;
 
 /// A return value that can represent a call that was enqueued as a job, for a worker to run later.
 ///

@@ -19,7 +19,7 @@ use crate::call::attribute::Attribute;
 use crate::error::{LockError, LostReason};
 use crate::hold::ambient::{Ambient, Invoker};
 use crate::hold::body::Body;
-use crate::jobs::id::JobId;
+use crate::job_id::JobId;
 use crate::sync::Mutex;
 
 /// One run of a job by a worker. All clones refer to the same run.

@@ -2,8 +2,10 @@
 
 use std::iter;
 
+use crate::context::transfers::LARGE_BUDGET;
+
 const MAX_JOBS: usize = 1_000;
-const MAX_BYTES: usize = 1024 * 1024;
+const MAX_BYTES: usize = LARGE_BUDGET as usize;
 
 /// Returns the batches in order. A job above the size limit is a batch of its own.
 pub(crate) fn batches<T>(jobs: Vec<T>, bytes_of: impl Fn(&T) -> usize) -> impl Iterator<Item = Vec<T>> {

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use super::due::Due;
 use crate::backend::BoxFuture;
 use crate::error::LockError;
-use crate::jobs::id::JobId;
+use crate::job_id::JobId;
 
 /// The future of [`Queue::enqueue`](crate::jobs::Queue::enqueue) and `TiedTransaction::enqueue`,
 /// which stores a job and returns its [`JobId`]. That of `enqueue_all` returns a `Vec` of them, and

@@ -2,8 +2,11 @@
 
 mod batches;
 pub(super) mod captured_call;
+mod checked_job;
+mod delivery;
 mod due;
 pub(super) mod future;
 #[cfg(feature = "postgres")]
 pub(super) mod prepared_job;
 pub(super) mod request;
+mod withdrawal;

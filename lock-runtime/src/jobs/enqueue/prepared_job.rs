@@ -5,15 +5,15 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 use super::captured_call::capture;
+use super::checked_job::new_job;
 use super::due::Due;
-use super::request::new_job;
 use crate::backend::jobs::NewJob;
 use crate::backend::postgres::jobs::prepared_value;
 use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::hold::nesting::current;
+use crate::job_id::JobId;
 use crate::jobs::declare::return_type::Queued;
-use crate::jobs::id::JobId;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::manager::LockManager;

@@ -4,9 +4,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::backend::jobs::{JobRecord, JobState};
 use crate::duration::system_time;
+use crate::job_id::JobId;
 use crate::jobs::declare::payload::Payload;
 use crate::jobs::failure_reason::FailureReason;
-use crate::jobs::id::JobId;
 use crate::key::Key;
 
 /// How a job ended.

@@ -14,13 +14,13 @@ use crate::background::runtime::Deadline;
 use crate::duration::millis;
 use crate::error::{LockError, Private, Reentry};
 use crate::hold::{nesting, refusals};
+use crate::job_id::JobId;
 use crate::jobs::client::{JobClient, StoreRequest};
 use crate::jobs::declare::return_type::Queued;
 use crate::jobs::enqueue::captured_call::{CapturedCall, capture};
 use crate::jobs::enqueue::future::Enqueue;
 use crate::jobs::enqueue::request::{enqueue, enqueue_all};
 use crate::jobs::failure_reason::FailureReason;
-use crate::jobs::id::JobId;
 use crate::jobs::operation::Operation;
 use crate::jobs::waiting_slots;
 use crate::manager::LockManager;
@@ -137,8 +137,9 @@ impl Queue {
     /// requests. Returns their IDs in the same order. [`delay`](Enqueue::delay) and
     /// [`at`](Enqueue::at) apply to all. An empty list sends nothing.
     ///
-    /// The jobs are sent in *batches* of up to 1,000 jobs and 1 MiB. Each batch is stored whole or
-    /// not at all. To store a longer list in that way, use `TiedTransaction::enqueue_all`.
+    /// The jobs are sent in *batches* of up to 1,000, and each batch is stored whole or not at all.
+    /// To store a whole list in that way, use `TiedTransaction::enqueue_all`. Concurrent lists take
+    /// turns, for as long as the server answers.
     ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
@@ -160,9 +161,12 @@ impl Queue {
     /// # Errors
     ///
     /// Those of [`enqueue`](Self::enqueue). If any call is wrong, nothing is stored. After
-    /// [`LockError::QueueFull`] or [`LockError::Unavailable`], the earlier batches stay, and the
-    /// error's text says how many jobs they have, if any. A batch needs room for all of its jobs
-    /// that are not coalesced.
+    /// [`LockError::QueueFull`] or [`LockError::Unavailable`], the earlier batches stay: see
+    /// [`LockError::enqueued_jobs`] and [`LockError::jobs_in_doubt`]. A batch needs room for all of
+    /// its jobs that are not coalesced.
+    ///
+    /// The grace period of a [shutdown](crate::LockManager::shutdown) waits for a list that has
+    /// begun before it. After that period, no further batch is sent.
     ///
     /// # Cancel safety
     ///
@@ -319,7 +323,8 @@ impl Queue {
         let mut interval = client.store.poll_interval().map(|it| it.min(WAIT_POLL_INTERVAL));
         let settled_by = Deadline::after(&client.background, WAIT_POLL_INTERVAL);
         loop {
-            match self.find(id).await? {
+            let found = self.request(move |store, timeout| store.find_state(id.0, timeout));
+            match found.await? {
                 FindReply::Job(record) if record.state == JobState::Dead => {
                     return Ok(JobOutcome::Dead {
                         cause: FailureReason::of(record.cause.as_deref().unwrap_or_default()),

@@ -19,9 +19,9 @@ use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
 use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
+use crate::job_id::JobId;
 use crate::jobs::client::JobClient;
 use crate::jobs::failure_reason::FailureReason;
-use crate::jobs::id::JobId;
 use crate::sync::Mutex;
 
 const LEASES_PER_REQUEST: usize = 100;
@@ -93,6 +93,11 @@ impl JobLeases {
     /// Records that this worker has stopped leasing jobs, and recalls the parked ones.
     pub(super) fn stop(&self) {
         self.stopping.cancel();
+    }
+
+    /// Returns the output of `future`, or `None` if this worker stops first.
+    pub(super) async fn unless_stopping<F: Future>(&self, future: F) -> Option<F::Output> {
+        self.stopping.run_until_cancelled(future).await
     }
 
     /// Waits for the results that are being stored. Returns the jobs whose result may be lost,

@@ -26,6 +26,7 @@ mod execute;
 mod idle;
 mod job_lease;
 mod poll;
+mod poll_request;
 pub(super) mod report;
 mod slots;
 mod telemetry;

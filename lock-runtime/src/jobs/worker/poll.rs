@@ -12,22 +12,22 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 use uuid::Uuid;
 
 use super::admission::Admission;
 use super::execute::{WorkerContext, run_job};
-use super::job_lease::{JobLease, JobLeases};
+use super::job_lease::JobLeases;
+use super::poll_request::{PollReply, lease_jobs};
 use super::slots::{Reserved, Slots};
 use super::telemetry;
-use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, MAX_UNSUPPORTED_TIME, PollDuty, UnsupportedJob};
-use crate::backend::{BackendResult, BoxFuture, Coverage, SubscribeTo};
+use crate::backend::jobs::{LeaseJobsRequest, MAX_UNSUPPORTED_TIME, PollDuty, ReplySize, UnsupportedJob};
+use crate::backend::{Away, BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::random::random_id;
 use crate::background::runtime::boxed;
 use crate::context::outage::log::{FailingOperation, FailureGuard};
 use crate::context::shutdown::ShutdownPhase;
-use crate::jobs::client::{CALLER_TIMEOUT, JobClient};
+use crate::jobs::client::JobClient;
 use crate::options::STANDBY_INTERVAL;
 
 /// The maximum number of jobs that one poll leases. It is small, because the server cannot run
@@ -180,12 +180,6 @@ async fn until(at: Option<Instant>) {
 /// A request, and a slot for each job that it asks for.
 type Poll = (LeaseJobsRequest, Vec<Reserved>);
 
-struct PollReply {
-    reply: LeasedJobs,
-    /// The jobs that were taken out of `reply`, each with its job lease.
-    leased: Vec<(JobLease, LeasedJob)>,
-}
-
 /// Decides when to lease jobs, and what to request.
 struct Poller<'a> {
     leases: &'a Arc<JobLeases>,
@@ -211,9 +205,11 @@ struct Poller<'a> {
     /// The jobs in the backend's unsupported list that this worker can run, as (list position, job
     /// id). The worker leases them when it has room.
     supported: VecDeque<(u64, Uuid)>,
-    /// The requests that failed. Each is retried unchanged, so that the reply includes any jobs
-    /// that the backend had already leased for the failed request.
+    /// The requests that failed. Each is retried with its tokens, so that the reply includes any
+    /// jobs that the backend had already leased for the failed request.
     unanswered: VecDeque<Poll>,
+    /// That of the next poll. Large polls do not overlap.
+    reply_size: ReplySize,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
     /// `Some` while polls fail. As long as the guard exists, the manager does not log that the
     /// backend is available again, even if other requests succeed.
@@ -239,6 +235,7 @@ impl<'a> Poller<'a> {
             last_checked: 0,
             supported: VecDeque::new(),
             unanswered: VecDeque::new(),
+            reply_size: ReplySize::Small,
             retry_delays: Box::new(doubling_delays()),
             outage: None,
         }
@@ -272,6 +269,7 @@ impl<'a> Poller<'a> {
             };
         }
         let may_overlap = self.outage.is_none()
+            && self.reply_size == ReplySize::Small
             && self.supported.is_empty()
             && self.in_flight.len() < MAX_POLLS_IN_FLIGHT
             && room >= self.concurrency.div_ceil(MAX_POLLS_IN_FLIGHT).min(JOBS_PER_POLL);
@@ -337,7 +335,11 @@ impl<'a> Poller<'a> {
                 };
                 polled.leased.into_iter().zip(reserved).map(admission).collect()
             }
-            (poll, Err(failure)) => {
+            (mut poll, Err(failure)) => {
+                // The reply may have needed more time than a small one gets.
+                if failure.away == Away::Slow {
+                    poll.0.reply_size = ReplySize::Large;
+                }
                 let context = &self.leases.client.context;
                 self.outage
                     .get_or_insert_with(|| FailureGuard::new(context, FailingOperation::Poll));
@@ -353,18 +355,25 @@ impl<'a> Poller<'a> {
         })
     }
 
-    fn record_reply(&mut self, request: &LeaseJobsRequest, PollReply { reply, leased }: &PollReply) {
+    fn record_reply(&mut self, request: &LeaseJobsRequest, polled: &PollReply) {
+        let PollReply { reply, leased } = polled;
         let now = Instant::now();
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client.record_reply();
         let is_full = leased.len() == request.tokens.len();
+        if !request.tokens.is_empty() {
+            self.reply_size = polled.next_size(request);
+        }
         self.not_before = if leased.is_empty() { now + POLL_DEBOUNCE } else { now };
-        self.supported.retain(|(_, id)| !request.supported.contains(id));
+        let is_leased = |id: &Uuid| leased.iter().any(|(_, job)| job.id == *id);
+        let was_cut = reply.has_skipped_large_job || polled.bytes() >= request.max_bytes();
+        self.supported
+            .retain(|(_, id)| !request.supported.contains(id) || (was_cut && !is_leased(id)));
         self.check_unsupported(&reply.unsupported);
         let found_unsupported = !reply.unsupported.is_empty();
         let may_be_more = is_full || found_unsupported || !self.supported.is_empty() || !self.unanswered.is_empty();
-        if may_be_more {
+        if may_be_more || self.reply_size == ReplySize::Large {
             self.poll_by(now);
         }
         let interval = self.interval.map(|interval| match reply.duty {
@@ -414,6 +423,7 @@ impl<'a> Poller<'a> {
             check_limit,
             supported,
             max_unsupported_time: MAX_UNSUPPORTED_TIME,
+            reply_size: if wanted == 0 { ReplySize::Small } else { self.reply_size },
         }
     }
 
@@ -429,31 +439,4 @@ impl<'a> Poller<'a> {
             }
         }
     }
-}
-
-/// Leases jobs. Cancel safe: if this future is dropped, a background task still receives the reply
-/// and returns the jobs to the queue.
-async fn lease_jobs(
-    leases: &Arc<JobLeases>,
-    request: LeaseJobsRequest,
-    in_flight: TaskTrackerToken,
-) -> BackendResult<PollReply> {
-    let owner = Arc::clone(leases);
-    let sent = leases.client.background.clock.now();
-    // A shutdown must wait for the reply, so that its jobs are returned.
-    let unfinished = (leases.client.context.shutdown.task_token(), in_flight);
-    let reply = leases.client.request_with(
-        CALLER_TIMEOUT,
-        move |store, timeout| store.lease(&request, timeout),
-        move |mut reply: LeasedJobs| {
-            let jobs = std::mem::take(&mut reply.leased);
-            let leased = jobs
-                .into_iter()
-                .map(|job| (JobLease::new(&owner, &job, sent), job))
-                .collect();
-            drop(unfinished);
-            PollReply { reply, leased }
-        },
-    );
-    reply.await
 }

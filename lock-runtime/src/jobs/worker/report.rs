@@ -6,8 +6,8 @@ use std::fmt;
 use uuid::Uuid;
 
 use crate::backend::jobs::{JobResult, LeasedJob};
+use crate::job_id::JobId;
 use crate::jobs::declare::payload::Payload;
-use crate::jobs::id::JobId;
 use crate::key::Key;
 
 /// What [`Worker::run_until_idle`](crate::jobs::Worker::run_until_idle) has done. That method has

@@ -168,7 +168,7 @@ pub(in crate::backend) async fn batch_that_is_sent_twice_is_stored_once(fixture:
 
 pub(in crate::backend) async fn batch_without_reply_is_ignored_once_its_withdrawal_has_begun(fixture: StoreFixture) {
     let batch = [call("a"), call("b"), equal("c", "x")];
-    fixture.store.withdraw(batch[1].id, TIMEOUT).await.unwrap();
+    fixture.store.withdraw(&[batch[1].id], TIMEOUT).await.unwrap();
     fixture.stored_all(&batch).await;
     assert_eq!(fixture.counts().await, [0; 4]);
 }

@@ -113,8 +113,8 @@ pub(in crate::backend) async fn megabyte_payload_is_stored(fixture: StoreFixture
 
 pub(in crate::backend) async fn late_enqueue_does_not_revive_withdrawn_job(fixture: StoreFixture) {
     let late = call("a");
-    fixture.store.withdraw(late.id, TIMEOUT).await.unwrap();
-    fixture.store.withdraw(late.id, TIMEOUT).await.unwrap();
+    fixture.store.withdraw(&[late.id], TIMEOUT).await.unwrap();
+    fixture.store.withdraw(&[late.id], TIMEOUT).await.unwrap();
     assert_eq!(fixture.store(&late).await, Enqueued::Stored);
     assert_eq!(fixture.counts().await, [0; 4]);
     assert_eq!(fixture.find(late.id).await, FindReply::Cancelled);
@@ -122,12 +122,12 @@ pub(in crate::backend) async fn late_enqueue_does_not_revive_withdrawn_job(fixtu
 
 pub(in crate::backend) async fn job_is_withdrawn_unless_running(fixture: StoreFixture) {
     let waiting = fixture.retrying("a").await;
-    fixture.store.withdraw(waiting, TIMEOUT).await.unwrap();
+    fixture.store.withdraw(&[waiting], TIMEOUT).await.unwrap();
     assert_eq!(fixture.find(waiting).await, FindReply::Cancelled);
     let running = fixture.due("b").await;
     let job = fixture.lease_one().await;
-    fixture.store.withdraw(running, TIMEOUT).await.unwrap();
+    fixture.store.withdraw(&[running], TIMEOUT).await.unwrap();
     assert_eq!(fixture.settle(&job, JobResult::Done).await, SettleReply::Settled);
-    fixture.store.withdraw(running, TIMEOUT).await.unwrap();
+    fixture.store.withdraw(&[running], TIMEOUT).await.unwrap();
     assert_eq!(fixture.find(running).await, FindReply::Done);
 }

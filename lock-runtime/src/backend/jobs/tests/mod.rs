@@ -268,6 +268,7 @@ fn request(count: usize, lease: Duration) -> LeaseJobsRequest {
         check_limit: 100,
         supported: Vec::new(),
         max_unsupported_time: LONG,
+        reply_size: crate::backend::jobs::ReplySize::Large,
     }
 }
 

@@ -145,8 +145,8 @@ impl JobBackend for MemoryJobBackend {
         self.step(|table, now| !table.is_dead(id) && table.cancel(id, now) == Cancellation::Cancelled)
     }
 
-    fn withdraw(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, ()> {
-        self.step(|table, now| table.withdraw(id, now))
+    fn withdraw(&self, ids: &[Uuid], _timeout: Duration) -> BackendFuture<'_, ()> {
+        self.step(|table, now| ids.iter().for_each(|id| table.withdraw(*id, now)))
     }
 
     fn retry(&self, id: Uuid, _request: Uuid, _timeout: Duration) -> BackendFuture<'_, bool> {

@@ -7,7 +7,6 @@
 //! [`Dispatcher::poll_events`] handles the replies and logins.
 
 use std::future::poll_fn;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
@@ -26,8 +25,8 @@ use super::session::{self, Session, Statement};
 use super::state::State;
 use crate::backend::postgres::connection::Connection;
 use crate::backend::postgres::connector::Connector;
-use crate::backend::postgres::error::scope_of;
-use crate::backend::{Applied, BackendError};
+use crate::backend::postgres::error::{Scope, scope_of};
+use crate::backend::{Applied, BackendError, BackendErrorKind};
 use crate::background::clock::Clock;
 use crate::background::log_throttle::LogThrottle;
 
@@ -112,6 +111,9 @@ impl Dispatcher {
         let Some(session) = &mut self.entries[owner].session else {
             return;
         };
+        if session.notice_download(now) {
+            self.connector.record_reply();
+        }
         match rules::expiry(session.progress(now)) {
             Expiry::Keep => {}
             Expiry::Abandon => session.abandon(),
@@ -240,7 +242,8 @@ impl Dispatcher {
                 self.entries[owner].recovery.is_none(),
                 "a purpose whose session is ready neither logs in nor borrows"
             );
-            let requests = self.entries[sender].queue.next_batch();
+            let size = self.entries[owner].session.as_ref()?.batch_size();
+            let requests = self.entries[sender].queue.next_batch(size);
             self.entries[owner].session.as_mut()?.send(requests, sender, route);
             debug_assert!(
                 self.entries.values().filter(|entry| entry.carries(sender)).count() <= 1,
@@ -281,8 +284,7 @@ impl Dispatcher {
                     Err(error) => statement.is_awaited() && !error.is_away(),
                 };
                 if is_served {
-                    let now = Clock::Real.now().as_nanos();
-                    self.connector.last_reply.store(now, Ordering::Relaxed);
+                    self.connector.record_reply();
                 }
                 match reply {
                     Ok(replies) => self.on_success(owner, statement, replies),
@@ -303,14 +305,23 @@ impl Dispatcher {
         // This makes the manager renew all leases. If it were done at the login, a failing renewal
         // would cause a login and another renewal, in a tight loop.
         let entry = &mut self.entries[owner];
+        entry.has_doubted_error = false;
         if entry.may_be_another_server {
             entry.may_be_another_server = false;
             self.connector.data_loss_epoch.send_modify(|count| *count += 1);
         }
     }
 
-    fn on_failure(&mut self, owner: Purpose, statement: Statement, error: BackendError) {
-        let scope = scope_of(&error);
+    fn on_failure(&mut self, owner: Purpose, statement: Statement, mut error: BackendError) {
+        let mut scope = scope_of(&error);
+        // An error that does not name its statement may be another client's. It ends a call only if
+        // a new session gets one too.
+        let entry = &mut self.entries[owner];
+        if error.kind.is_final() && error.applied == Applied::Unknown && !entry.has_doubted_error {
+            entry.has_doubted_error = true;
+            error.kind = BackendErrorKind::Transient;
+            scope = Scope::Session;
+        }
         let applied = error.applied;
         fail(statement.requests, error);
         let Some(session) = &mut self.entries[owner].session else {

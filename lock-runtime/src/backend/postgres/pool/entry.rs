@@ -21,6 +21,9 @@ pub(super) struct Entry {
     /// True if `session`, or the next one, may lead to another server than a session that was
     /// closed. Its first successful statement resets this.
     pub(super) may_be_another_server: bool,
+    /// True if a session was closed for an error that may have been another client's, and no
+    /// statement has succeeded since.
+    pub(super) has_doubted_error: bool,
 }
 
 impl Entry {

@@ -32,6 +32,7 @@ use super::connector::Connector;
 use super::error::{no_reply, unreadable_reply};
 use super::json;
 use super::statements::Encoded;
+use crate::backend::transfer::is_large;
 use crate::backend::{Applied, Away, BackendResult, runtime_ended};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::Deadline;
@@ -56,6 +57,14 @@ pub(super) enum Kind {
     JobChange,
     /// A count or a listing, which can be slow. Its caller must repeat it after a transient error.
     Read,
+    /// A request that stores or fetches a large result. Lock requests must not wait behind it.
+    LargeResult,
+}
+
+impl Kind {
+    pub(super) const fn of_result(bytes: usize) -> Self {
+        if is_large(bytes) { Self::LargeResult } else { Self::Lock }
+    }
 }
 
 /// A handle to await the reply to a request that is queued in a [`Pool`] or running on the

@@ -19,11 +19,21 @@ const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch accepts no more requests once its JSON exceeds this size, so that the server can run it
 /// in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
+/// Behind a pooler, a session sends one statement in each round trip, so its batches may be this
+/// many times as large. Few transactions run at once there, which leaves room for their locks.
+const POOLED_BATCH_FACTOR: usize = 4;
 
 #[derive(Default)]
 pub(super) struct RequestQueue {
     /// Oldest first.
     requests: VecDeque<Queued>,
+}
+
+/// How a session reaches its server, which decides how large its batches are.
+#[derive(Clone, Copy)]
+pub(super) enum BatchSize {
+    Direct,
+    Pooled,
 }
 
 pub(super) struct Queued {
@@ -80,14 +90,18 @@ impl RequestQueue {
     }
 
     /// Takes the first request, and as many of its kind as fit in a statement.
-    pub(super) fn next_batch(&mut self) -> Vec<Queued> {
+    pub(super) fn next_batch(&mut self, size: BatchSize) -> Vec<Queued> {
+        let factor = match size {
+            BatchSize::Direct => 1,
+            BatchSize::Pooled => POOLED_BATCH_FACTOR,
+        };
         let mut batch = Vec::<Queued>::new();
         let mut names = 0;
         let mut bytes = 0;
         let mut skipped = Vec::new();
-        while names < MAX_BATCH_NAMES
-            && batch.len() < MAX_BATCH_REQUESTS
-            && bytes <= MAX_BATCH_BYTES
+        while names < MAX_BATCH_NAMES * factor
+            && batch.len() < MAX_BATCH_REQUESTS * factor
+            && bytes <= MAX_BATCH_BYTES * factor
             && let Some(request) = self.requests.pop_front()
         {
             if batch.first().is_some_and(|first| first.kind != request.kind) {
@@ -143,7 +157,7 @@ mod tests {
     }
 
     fn next_labels(queue: &mut RequestQueue) -> Vec<String> {
-        let batch = queue.next_batch();
+        let batch = queue.next_batch(BatchSize::Direct);
         batch.into_iter().map(|queued| queued.request.json).collect()
     }
 

@@ -424,7 +424,7 @@ END $$;
 --   session that blocks VACUUM, if any)
 -- - for a refusal: `refusals`, which says for each lock that refuses who blocks it and for how
 --   long, the `request_number` that a grant will name, and whether the claim `had_position`
--- - for a cached result: `cached`, and `result` unless it is longer than `max_result_len`
+-- - for a cached result: `cached`, its `bytes`, and `result` unless those exceed `max_result_len`
 -- - if another application has locked a row that the request needs: `is_blocked`
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
@@ -498,7 +498,7 @@ BEGIN
     END LOOP;
   END IF;
   IF cached IS NOT NULL THEN
-    RETURN jsonb_build_object('cached', true, 'result',
+    RETURN jsonb_build_object('cached', true, 'bytes', octet_length(cached), 'result',
       CASE WHEN octet_length(cached) <= (request->'max_result_len')::numeric THEN cached END);
   ELSIF refusals <> '[]' THEN
     RETURN jsonb_build_object('refusals', refusals, 'had_position', had_position, 'request_number',

@@ -18,6 +18,7 @@ use super::multiplexer::Multiplexer;
 use super::posted::Sent;
 use super::replication::confirmation::{Confirmation, Replicas};
 use super::script::{ScriptCall, SentScripts};
+use crate::backend::transfer::transfer_time;
 use crate::backend::written::Written;
 use crate::backend::{Applied, Away, BackendError, BackendResult, admit};
 use crate::background::clock::BootInstant;
@@ -49,6 +50,8 @@ pub(crate) struct ConnectionState {
     has_set_nx_get: bool,
     sent_scripts: SentScripts,
     in_flight: AtomicUsize,
+    /// The bytes of the large transfers that have no reply yet.
+    uploading: AtomicUsize,
     acquires: Semaphore,
     pub(super) replicas: Replicas,
     latency: Latency,
@@ -83,6 +86,7 @@ impl Connection {
             has_set_nx_get,
             sent_scripts: SentScripts::default(),
             in_flight: AtomicUsize::new(0),
+            uploading: AtomicUsize::new(0),
             acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
             replicas,
             latency: Latency::default(),
@@ -116,10 +120,10 @@ impl Connection {
         }
     }
 
-    /// Returns a counter that increases as replies arrive, including replies to requests that have
-    /// timed out.
+    /// Returns a counter that increases as replies or parts of them arrive, including replies to
+    /// requests that have timed out.
     pub(crate) fn progress(&self) -> u64 {
-        self.state.multiplexer.answered()
+        self.state.multiplexer.reads()
     }
 
     pub(super) fn sent_at(&self, time: BootInstant) -> SentAt {
@@ -213,6 +217,7 @@ impl Connection {
         commands: &[Cmd],
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
+        let _uploading = InFlight::new(&self.state.uploading, call.upload_bytes());
         let operation = Operation::Commands(commands);
         let sent = match &call.confirm {
             Some(confirm) => self.send_confirmed(operation, &confirm.writes, deadline),
@@ -295,7 +300,7 @@ impl Connection {
         let mut reply = pin!(reply);
         let state = &*self.state;
         let runtime = deadline.runtime();
-        let _in_flight = InFlight::new(&state.in_flight);
+        let _in_flight = InFlight::new(&state.in_flight, 1);
         let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
         // Use `if let` instead of `match`, which would keep the timeout's result alive across the
         // second await and so enlarge this future.
@@ -346,6 +351,11 @@ impl Connection {
         }
     }
 
+    /// Returns for how long a healthy server may be silent, beyond its usual latency.
+    fn excused_silence(&self) -> Duration {
+        self.silence_of_wait() + transfer_time(self.state.uploading.load(Ordering::Relaxed))
+    }
+
     fn command_error(&self, error: RedisError) -> CommandError {
         let is_broken = needs_reconnect(&error);
         let error = parse_error(error);
@@ -359,18 +369,22 @@ impl Connection {
     }
 }
 
-struct InFlight<'a>(&'a AtomicUsize);
+/// Counts towards a total until it is dropped.
+struct InFlight<'a> {
+    total: &'a AtomicUsize,
+    amount: usize,
+}
 
 impl<'a> InFlight<'a> {
-    fn new(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(count)
+    fn new(total: &'a AtomicUsize, amount: usize) -> Self {
+        total.fetch_add(amount, Ordering::Relaxed);
+        Self { total, amount }
     }
 }
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.total.fetch_sub(self.amount, Ordering::Relaxed);
     }
 }
 

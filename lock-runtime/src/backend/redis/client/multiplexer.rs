@@ -68,8 +68,8 @@ struct Shared {
     is_broken: AtomicBool,
     /// Incremented if the connection breaks, but not if its owner closes it.
     breaks: OnceLock<Arc<watch::Sender<u64>>>,
-    /// The number of batches that received replies, even if their callers have stopped waiting.
-    answered: AtomicU64,
+    /// How often the socket has had something to read.
+    reads: AtomicU64,
     clock: Clock,
 }
 
@@ -125,7 +125,7 @@ impl Multiplexer {
             first_post: Notify::new(),
             is_broken: AtomicBool::new(false),
             breaks: OnceLock::new(),
-            answered: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
             clock: Clock::for_caller(),
         });
         shared.socket.lock().stream = Some(stream);
@@ -136,8 +136,8 @@ impl Multiplexer {
         Ok(Self(Arc::new(Owner { shared })))
     }
 
-    pub(crate) fn answered(&self) -> u64 {
-        self.0.shared.answered.load(Ordering::Relaxed)
+    pub(crate) fn reads(&self) -> u64 {
+        self.0.shared.reads.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_broken(&self) -> bool {
@@ -539,7 +539,6 @@ impl Driver {
             queue.batch.is_script_sent = false;
         }
         drop(guard);
-        shared.answered.fetch_add(1, Ordering::Relaxed);
         let mut take = oldest.replies.split(replies);
         for (place, recipient) in recipients.drain(..) {
             recipient.deliver(take(place), now, latency);
@@ -577,7 +576,12 @@ struct SharedStream(Arc<Shared>);
 
 impl AsyncRead for SharedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        unless_closed(&mut self.0.socket.lock().stream)?.poll_read(cx, buffer)
+        let before = buffer.filled().len();
+        ready!(unless_closed(&mut self.0.socket.lock().stream)?.poll_read(cx, buffer))?;
+        if buffer.filled().len() > before {
+            self.0.reads.fetch_add(1, Ordering::Relaxed);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

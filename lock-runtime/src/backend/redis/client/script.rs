@@ -8,6 +8,7 @@ use redis::{Cmd, Script, ToRedisArgs, Value, cmd};
 
 use super::replication::confirmation::Writes;
 
+use crate::backend::transfer::is_large;
 use crate::backend::written::Written;
 
 pub(crate) static COMMAND: LuaScript = LuaScript::new(&[include_str!("command.lua")]);
@@ -57,6 +58,8 @@ pub(crate) enum Purpose {
     Acquire,
     /// The call keeps out of the way of those that wait for replicas.
     Renewal,
+    /// The call or its reply is a large [transfer](crate::backend::transfer).
+    LargeTransfer,
     Other,
 }
 
@@ -123,6 +126,24 @@ impl ScriptCall {
     pub(crate) fn renewal(mut self) -> Self {
         self.purpose = Purpose::Renewal;
         self
+    }
+
+    pub(crate) fn large_transfer(mut self) -> Self {
+        self.purpose = Purpose::LargeTransfer;
+        self
+    }
+
+    /// Says how many bytes of jobs or results the call sends or gets.
+    pub(crate) fn transferring(self, bytes: usize) -> Self {
+        if is_large(bytes) { self.large_transfer() } else { self }
+    }
+
+    /// Returns the bytes that a large transfer sends, or 0 for any other call.
+    pub(super) fn upload_bytes(&self) -> usize {
+        match self.purpose {
+            Purpose::LargeTransfer => words(&self.by_hash).map(<[u8]>::len).sum(),
+            Purpose::Acquire | Purpose::Renewal | Purpose::Other => 0,
+        }
     }
 
     /// Makes the call wait for the server's replicas, if its reply `is_needed` after a failover.

@@ -3,8 +3,6 @@
 -- ARGV[1] is the job's id. ARGV[2] is one of:
 -- - 'cancel', which keeps a running job
 -- - 'cancel_waiting', which also keeps a dead job
--- - 'withdraw', if the job's enqueue request may still be in flight. An unknown id is then recorded
---   as cancelled, so that the enqueue is ignored when it arrives.
 local id = ARGV[1]
 local request = ARGV[2]
 local UNKNOWN = 0
@@ -15,13 +13,6 @@ local record = read(id)
 if not record then
   if is_remembered('c:' .. id) then
     return CANCELLED
-  end
-  if request == 'withdraw' and not is_remembered('d:' .. id) then
-    local refusal = begin()
-    if refusal then
-      return refusal
-    end
-    remember('c:' .. id, ENDED_MEMORY)
   end
   return UNKNOWN
 end

@@ -1,7 +1,7 @@
 -- Returns {id, state, time, record, payload} for the job whose JSON record is `text`. `time` is
 -- when the job is due, when its lease expires, when it died, or when it became unsupported,
 -- depending on `state`. The second result is the payload's size.
-local function describe(id, text)
+local function describe(id, text, omits_payload)
   local record = cjson.decode(text)
   local state = 'delayed'
   local at = record.due
@@ -19,7 +19,7 @@ local function describe(id, text)
   elseif record.scheduled then
     state = 'scheduled'
   end
-  local payload = redis.call('HGET', PAYLOADS, id) or ''
+  local payload = not omits_payload and redis.call('HGET', PAYLOADS, id) or ''
   return {id, state, at, text, payload}, #payload
 end
 

@@ -1,7 +1,7 @@
 -- Leases due jobs to a worker.
 --
--- Returns {leased, dead, unsupported, ms until the next job may be ready or -1}. After a
--- repair (repair.lua), a fifth value counts the lost jobs. The lists contain:
+-- Returns {leased, dead, unsupported, ms until the next job may be ready or -1, 1 if a job was too
+-- large}. After a repair (repair.lua), a sixth value counts the lost jobs. The lists contain:
 --   leased       {id, token, group, payload, tried, attempts, delay, age, stalls, missed slots,
 --                1 if it has a digest}
 --   dead         {id, group, payload}
@@ -23,10 +23,13 @@ local error_prefix = ARGV[9]
 local max_stalls = tonumber(ARGV[10])
 -- True if the worker can be woken.
 local listens = ARGV[11] == '1'
+-- The reply has no further job after this many bytes of payloads. A small one never exceeds them.
+local max_bytes = tonumber(ARGV[12])
+local is_small = ARGV[13] == '1'
 -- The ids of jobs that other workers have marked as unsupported, but this one can run.
-local supported = {unpack(ARGV, 13, 12 + tonumber(ARGV[12]))}
+local supported = {unpack(ARGV, 15, 14 + tonumber(ARGV[14]))}
 -- One for each job that may be leased.
-local tokens = {unpack(ARGV, 13 + #supported)}
+local tokens = {unpack(ARGV, 15 + #supported)}
 
 local STALLS_OF_SUSPECT = 2
 -- How many expired entries a poll without a job deletes, and the ms until it goes on.
@@ -105,9 +108,21 @@ end
 
 local leased = {}
 local bytes = 0
-local function add_leased(id, record)
-  redis.call('ZADD', RUNNING, now + lease, id)
+local has_skipped_large_job = false
+-- Returns the payload of a job, unless the reply has no room for it.
+local function payload_that_fits(id)
+  if bytes >= max_bytes or has_skipped_large_job then
+    return nil
+  end
   local payload = redis.call('HGET', PAYLOADS, id) or ''
+  if is_small and bytes + #payload > max_bytes then
+    has_skipped_large_job = true
+    return nil
+  end
+  return payload
+end
+local function add_leased(id, record, payload)
+  redis.call('ZADD', RUNNING, now + lease, id)
   bytes = bytes + #payload
   leased[#leased + 1] = {
     id, record.token, record.group, payload, record.tried, record.attempts, record.delay,
@@ -126,31 +141,31 @@ for _, token in ipairs(tokens) do
   if not id then
     free_tokens[#free_tokens + 1] = token
   elseif string.sub(id, 1, 1) ~= '=' then
-    add_leased(id, read(id))
+    add_leased(id, read(id), redis.call('HGET', PAYLOADS, id) or '')
   end
 end
 local used = 0
-local function lease_job(id)
+local function lease_job(id, payload)
   local record = read(id)
   used = used + 1
   begin_lease(id, record, {token = free_tokens[used], worker = worker, lease = lease})
   write(id, record)
-  add_leased(id, record)
+  add_leased(id, record, payload)
 end
 for _, id in ipairs(supported) do
-  if used < #free_tokens and bytes < MAX_REPLY_BYTES
-    and redis.call('ZREM', UNSUPPORTED, id) == 1
-  then
-    lease_job(id)
+  local payload = used < #free_tokens and payload_that_fits(id)
+  if payload and redis.call('ZREM', UNSUPPORTED, id) == 1 then
+    lease_job(id, payload)
   end
 end
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', HEADS, '-inf', now, 'LIMIT', 0,
   #free_tokens - used))
 do
-  if bytes >= MAX_REPLY_BYTES then
+  local payload = payload_that_fits(id)
+  if not payload then
     break
   end
-  lease_job(id)
+  lease_job(id, payload)
 end
 
 -- A job that stays unsupported for too long becomes a dead letter, but only after every worker that
@@ -182,12 +197,12 @@ if oldest then
     'ZRANGEBYSCORE', UNSUPPORTED, '(' .. last_checked, '+inf', 'WITHSCORES', 'LIMIT', 0, check_limit
   )
   for i = 1, #unchecked, 2 do
-    local payload = redis.call('HGET', PAYLOADS, unchecked[i]) or ''
-    unsupported[#unsupported + 1] = {unchecked[i], tonumber(unchecked[i + 1]), payload}
-    bytes = bytes + #payload
-    if bytes >= MAX_REPLY_BYTES then
+    local payload = payload_that_fits(unchecked[i])
+    if not payload then
       break
     end
+    unsupported[#unsupported + 1] = {unchecked[i], tonumber(unchecked[i + 1]), payload}
+    bytes = bytes + #payload
   end
 end
 
@@ -217,4 +232,4 @@ local lost = tonumber(redis.call('HGET', LEASES, LOST))
 if lost then
   redis.call('HDEL', LEASES, LOST)
 end
-return {leased, dead, unsupported, next_in, lost}
+return {leased, dead, unsupported, next_in, has_skipped_large_job and 1 or 0, lost}

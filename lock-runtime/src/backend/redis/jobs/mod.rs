@@ -22,7 +22,7 @@ use crate::background::random::random_id;
 
 use self::scripts::{
     CANCEL, COUNT, ENQUEUE, EXTEND, FIND, FIRST_OVERDUE, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, SIGN_OFF,
-    START, SWEEP_DEAD,
+    START, SWEEP_DEAD, WITHDRAW,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
@@ -30,8 +30,8 @@ use crate::backend::jobs::GroupPage;
 use crate::backend::jobs::waiting::WaitingPage;
 use crate::backend::jobs::{
     Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState,
-    LeaseJobsRequest, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply,
-    Settlement, UNSUPPORTED_ERROR, representative,
+    LeaseJobsRequest, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, ReplySize,
+    SettleReply, Settlement, UNSUPPORTED_ERROR, representative,
 };
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::replication::confirmation::Writes;
@@ -167,6 +167,7 @@ impl JobBackend for RedisJobBackend {
             )
         });
         let script = self.call(&ENQUEUE).arg(whole).args(jobs);
+        let script = script.transferring(batch.iter().map(NewJob::bytes).sum());
         // A repeated request finds its jobs, and writes nothing.
         let beside = self.channel.as_str().into();
         let script = script.confirmed_if(reply::is_stored, Writes::Any { beside });
@@ -207,8 +208,11 @@ impl JobBackend for RedisJobBackend {
         let check_limit = request.check_limit.min(MAX_LISTED as usize);
         let supported = &request.supported[..request.supported.len().min(MAX_LEASED)];
         let tokens = request.tokens.iter().take(MAX_LEASED);
-        let script = self
-            .call(&LEASE)
+        let script = match request.reply_size {
+            ReplySize::Small => self.call(&LEASE),
+            ReplySize::Large => self.call(&LEASE).large_transfer(),
+        };
+        let script = script
             .arg((lease_millis(request.lease), millis(MAX_RETRY_DELAY), &request.worker))
             .arg(MIN_ATTEMPTS_AFTER_DEATHS)
             .arg((request.worker_id.to_string(), request.last_checked.min(MAX_COUNT)))
@@ -217,6 +221,8 @@ impl JobBackend for RedisJobBackend {
                 UNSUPPORTED_ERROR,
                 MAX_STALLS,
                 request.idle_for.is_some(),
+                request.max_bytes(),
+                request.reply_size == ReplySize::Small,
                 supported.len(),
             ))
             .args(supported.iter().chain(tokens).map(Uuid::to_string));
@@ -272,7 +278,7 @@ impl JobBackend for RedisJobBackend {
 
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>> {
         let range = (offset.min(MAX_COUNT), limit.min(MAX_LISTED));
-        let script = self.call(&LIST).arg(state.stored_name()).arg(range);
+        let script = self.call(&LIST).arg(state.stored_name()).arg(range).large_transfer();
         Box::pin(self.request("list", script, timeout, reply::listed))
     }
 
@@ -301,6 +307,11 @@ impl JobBackend for RedisJobBackend {
         Box::pin(self.request("find", script, timeout, reply::found))
     }
 
+    fn find_state(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {
+        let script = self.call(&FIND).arg((id.to_string(), "without payload"));
+        Box::pin(self.request("find", script, timeout, reply::found))
+    }
+
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation> {
         let script = self.call(&CANCEL).arg(id.to_string()).arg("cancel");
         Box::pin(self.request("cancel", script, timeout, reply::cancelled))
@@ -314,9 +325,9 @@ impl JobBackend for RedisJobBackend {
         }))
     }
 
-    fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {
-        let script = self.call(&CANCEL).arg(id.to_string()).arg("withdraw");
-        Box::pin(self.request("cancel", script, timeout, |reply| reply::cancelled(reply).map(drop)))
+    fn withdraw(&self, ids: &[Uuid], timeout: Duration) -> BackendFuture<'_, ()> {
+        let script = self.call(&WITHDRAW).args(ids.iter().map(Uuid::to_string));
+        Box::pin(self.request("withdraw", script, timeout, |_| Some(())))
     }
 
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool> {

@@ -56,7 +56,7 @@ pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {
 }
 
 pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
-    let [leased, dead, unsupported, next, lost @ ..] = array(reply)? else {
+    let [leased, dead, unsupported, next, has_skipped, lost @ ..] = array(reply)? else {
         return None;
     };
     Some(LeasedJobs {
@@ -80,6 +80,7 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
         next: duration_or_none(next)?,
         lost_to_eviction: lost.first().and_then(number),
         duty: PollDuty::Itself,
+        has_skipped_large_job: flag(has_skipped)?,
     })
 }
 

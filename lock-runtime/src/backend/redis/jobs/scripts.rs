@@ -40,5 +40,6 @@ pub(super) static LIST_GROUP: LuaScript = script!("describe.lua", "list_group.lu
 pub(super) static LIST_WAITING: LuaScript = script!("list_waiting.lua");
 pub(super) static FIND: LuaScript = script!("describe.lua", "find.lua");
 pub(super) static CANCEL: LuaScript = script!("cancel.lua");
+pub(super) static WITHDRAW: LuaScript = script!("withdraw.lua");
 pub(super) static RETRY: LuaScript = script!("retry.lua");
 pub(super) static SWEEP_DEAD: LuaScript = script!("retry_or_delete_dead.lua");

@@ -5,7 +5,7 @@
 --
 -- Returns one of:
 -- - {'granted', first fencing token, free permits}
--- - {'cached', result}, without the result if it is longer than `max_result_len`
+-- - {'cached', result}, or with its length if that is more than `max_result_len`
 -- - {'refused', arrival time, turns ahead, positions that the claim had}, then index, remaining ms
 --   and value for each lock that refuses
 -- - the same with 'unqueued', if the claim could not get its position
@@ -160,7 +160,7 @@ if result then
     settle(locks[1])
   end
   if #result > tonumber(request.max_result_len) then
-    return {'cached'}
+    return {'cached', #result}
   end
   return {'cached', result}
 end

@@ -186,7 +186,7 @@ impl<'a> Run<'a> {
                 keys: refusal.keys(),
                 had_position: (caller.queue.request_number > 1).then_some(refusal.had_position),
             },
-            Acquired::Cached(_) => Answer::Cached,
+            Acquired::Cached(_) | Acquired::LargeResult { .. } => Answer::Cached,
         }
     }
 

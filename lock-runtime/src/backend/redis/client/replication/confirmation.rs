@@ -91,7 +91,7 @@ impl Connection {
     }
 
     /// Returns how long a WAIT in flight may keep the server from replying.
-    pub(crate) fn excused_silence(&self) -> Duration {
+    pub(crate) fn silence_of_wait(&self) -> Duration {
         if self.state.multiplexer.is_blocked() {
             LONGEST_SILENCE
         } else {

@@ -19,6 +19,7 @@ use super::connection::{CommandError, Connection};
 use super::connection_pool::Connections;
 use super::endpoint::ServerLocator;
 use super::script::{Purpose, ScriptCall};
+use crate::backend::Away;
 use crate::backend::net::resolver::Resolver;
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 
@@ -29,6 +30,8 @@ pub(crate) struct ReplicatedServer {
     /// A second connection, which is opened only if the first waits for replicas. WAIT blocks its
     /// connection, and must not delay renewals.
     renewals: Connections,
+    /// Opened by the first large transfer, which would delay all requests behind it.
+    transfers: Connections,
 }
 
 impl ReplicatedServer {
@@ -51,6 +54,7 @@ impl ReplicatedServer {
         Self {
             connections: connections(min_replicas),
             renewals: connections(Some(0)),
+            transfers: connections(min_replicas),
         }
     }
 
@@ -59,6 +63,15 @@ impl ReplicatedServer {
         let connection = connection.map_err(CommandError::Unavailable)?;
         self.prepare_renewals(&connection, deadline.runtime());
         Ok(connection)
+    }
+
+    /// Returns `None` if the server refuses that connection.
+    async fn transfer_connection(&self, deadline: &Deadline) -> Result<Option<Connection>, CommandError> {
+        match self.transfers.get(deadline).await {
+            Ok(connection) => Ok(Some(connection)),
+            Err(failure) if failure.away == Away::Silent => Err(CommandError::Unavailable(failure)),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Call this before an acquire on `connection`.
@@ -78,17 +91,20 @@ impl ReplicatedServer {
         with_asking: bool,
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
-        // A renewal does not wait for its own connection to open, which a full server may refuse.
-        let connection = if call.purpose == Purpose::Renewal
-            && let Some(connection) = self.renewals.current()
-        {
-            connection
-        } else {
-            self.connection(deadline).await?
+        // A full server may refuse a further connection, so the first one is the fallback. A
+        // renewal does not even wait for its own to open.
+        let own = match call.purpose {
+            Purpose::Renewal => self.renewals.current(),
+            Purpose::LargeTransfer => Box::pin(self.transfer_connection(deadline)).await?,
+            Purpose::Acquire | Purpose::Other => None,
+        };
+        let connection = match own {
+            Some(connection) => connection,
+            None => self.connection(deadline).await?,
         };
         let _permit = match call.purpose {
             Purpose::Acquire => Some(connection.admit(deadline).await?),
-            Purpose::Renewal | Purpose::Other => None,
+            Purpose::Renewal | Purpose::LargeTransfer | Purpose::Other => None,
         };
         if with_asking {
             Box::pin(connection.run_script_with_asking(call, deadline)).await

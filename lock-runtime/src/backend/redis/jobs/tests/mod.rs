@@ -60,6 +60,7 @@ fn request(tokens: &[Uuid]) -> LeaseJobsRequest {
         check_limit: 100,
         supported: Vec::new(),
         max_unsupported_time: LONG,
+        reply_size: crate::backend::jobs::ReplySize::Large,
     }
 }
 
@@ -301,7 +302,7 @@ async fn out_of_memory_server_rejects_new_jobs_but_runs_existing_ones() {
 }
 
 #[tokio::test]
-async fn reply_is_capped_near_eight_megabytes() {
+async fn replies_are_capped_by_their_bytes() {
     let (store, _server) = calls();
     let payload = "x".repeat(1024 * 1024);
     for group in 0..12 {
@@ -316,12 +317,16 @@ async fn reply_is_capped_near_eight_megabytes() {
     let rest = store.list(JobState::Due, 8, 12, TIMEOUT).await.unwrap();
     assert_eq!((page.len(), rest.len()), (8, 4));
     let tokens: Vec<Uuid> = (0..12).map(|_| Uuid::new_v4()).collect();
+    let small = LeaseJobsRequest {
+        reply_size: crate::backend::jobs::ReplySize::Small,
+        ..request(&tokens)
+    };
+    let leases = store.lease(&small, TIMEOUT).await.unwrap();
+    assert_eq!((leases.leased.len(), leases.has_skipped_large_job), (0, true));
     let leases = store.lease(&request(&tokens), TIMEOUT).await.unwrap();
-    assert_eq!(leases.leased.len(), 8);
+    assert_eq!(leases.leased.len(), 1);
     // Zero means that more jobs are ready.
     assert_eq!(leases.next, Some(Duration::ZERO));
-    let leases = store.lease(&request(&tokens[8..]), TIMEOUT).await.unwrap();
-    assert_eq!(leases.leased.len(), 4);
 }
 
 /// The commands that the job backend needs in addition to those for locks.

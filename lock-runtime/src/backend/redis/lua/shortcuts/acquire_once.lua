@@ -15,7 +15,7 @@ if #KEYS == 5 and not ARGV[6] then
   -- If the result is the only key that exists, there is no holder and no waiter.
   local result = existing == 1 and redis.pcall('GET', result_key)
   if type(result) == 'string' then
-    return {'cached', #result <= tonumber(max_result_len) and result or nil}
+    return {'cached', #result <= tonumber(max_result_len) and result or #result}
   end
 end
 

@@ -6,8 +6,6 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use uuid::Uuid;
 
-use crate::background::random::random_id;
-
 /// The identifier of a job: a random version 4 UUID.
 ///
 /// `Display`, `FromStr` and serde use the standard UUID format, such as
@@ -25,12 +23,6 @@ use crate::background::random::random_id;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId(pub(crate) Uuid);
-
-impl JobId {
-    pub(crate) fn random() -> Self {
-        Self(random_id())
-    }
-}
 
 impl fmt::Display for JobId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -69,7 +61,7 @@ mod tests {
 
     #[test]
     fn id_round_trips_through_string_and_json() {
-        let id = JobId::random();
+        let id = JobId(Uuid::from_u128(0x67e5_5044_10b1_426f_9247_bb68_0e5f_e0c8));
         assert_eq!(id.to_string().parse::<JobId>().unwrap(), id);
         let json = serde_json::to_string(&id).unwrap();
         assert_eq!(json, format!("\"{id}\""));

@@ -1,0 +1,87 @@
+//! What the error of `enqueue_all` says about the jobs of its list.
+
+use std::sync::Arc;
+
+use super::{LockError, Private};
+use crate::job_id::JobId;
+
+/// How far a list had come when it failed.
+pub struct ListProgress {
+    pub(crate) enqueued: Vec<JobId>,
+    pub(crate) in_doubt: usize,
+}
+
+impl LockError {
+    /// Returns the jobs that a failed [`enqueue_all`](crate::jobs::Queue::enqueue_all) has stored:
+    /// the first ones of its list, in order. They stay. It is empty for any other error.
+    ///
+    /// ```
+    /// use lock_runtime::LockError;
+    ///
+    /// fn still_to_enqueue<'a>(subscribers: &'a [u64], error: &LockError) -> &'a [u64] {
+    ///     &subscribers[error.enqueued_jobs().len()..]
+    /// }
+    /// assert_eq!(still_to_enqueue(&[1, 2], &LockError::unavailable("connection refused")), [1, 2]);
+    /// ```
+    #[must_use]
+    pub fn enqueued_jobs(&self) -> &[JobId] {
+        self.list_progress().map_or(&[], |progress| &progress.enqueued)
+    }
+
+    /// Returns how many jobs after the [`enqueued_jobs`](Self::enqueued_jobs) were sent without a
+    /// reply. The manager tries to withdraw them, but they may still run. Any later jobs of the
+    /// list are not stored. After a failed `enqueue`, it is 0 or 1.
+    ///
+    /// ```
+    /// use lock_runtime::LockError;
+    ///
+    /// fn certainly_not_stored<'a>(subscribers: &'a [u64], error: &LockError) -> &'a [u64] {
+    ///     &subscribers[error.enqueued_jobs().len() + error.jobs_in_doubt()..]
+    /// }
+    /// assert_eq!(certainly_not_stored(&[1, 2], &LockError::unavailable("connection refused")), [1, 2]);
+    /// ```
+    #[must_use]
+    pub fn jobs_in_doubt(&self) -> usize {
+        self.list_progress().map_or(0, |progress| progress.in_doubt)
+    }
+
+    fn list_progress(&self) -> Option<&ListProgress> {
+        match self {
+            Self::QueueFull { list, .. } | Self::Unavailable { list, .. } => list.0.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Adds to the error of a batch what has become of its list.
+    pub(crate) fn after_progress(mut self, progress: ListProgress) -> Self {
+        match &mut self {
+            Self::QueueFull {
+                details: text, list, ..
+            }
+            | Self::Unavailable { reason: text, list, .. } => {
+                text.push_str(&progress.describe());
+                *list = Private(Some(Arc::new(progress)));
+            }
+            // No other error follows a request.
+            _ => {}
+        }
+        self
+    }
+}
+
+impl ListProgress {
+    fn describe(&self) -> String {
+        let enqueued = match self.enqueued.len() {
+            0 => String::new(),
+            1 => "; the first job of the list was enqueued, and stays".to_owned(),
+            count => format!("; the first {count} jobs of the list were enqueued, and stay"),
+        };
+        let in_doubt = match (self.enqueued.len(), self.in_doubt) {
+            (_, 0) => String::new(),
+            (0, 1) => "; the job may still run".to_owned(),
+            (0, count) => format!("; the first {count} jobs of the list may still run"),
+            (_, count) => format!("; the next {count} may still run"),
+        };
+        enqueued + &in_doubt
+    }
+}

@@ -1,0 +1,87 @@
+//! [`CheckedJob`]: a call that can be stored.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use super::captured_call::CapturedCall;
+use super::due::Due;
+use crate::backend::jobs::{DueTime, NewJob};
+use crate::background::random::random_id;
+use crate::context::ManagerContext;
+use crate::error::LockError;
+use crate::job_id::JobId;
+use crate::jobs::declare::arguments::Stored;
+use crate::jobs::declare::payload::Payload;
+use crate::jobs::declare::registry::Function;
+use crate::key::Key;
+
+pub(super) struct CheckedJob {
+    pub(super) job: NewJob,
+    pub(super) origin: Origin,
+}
+
+/// What the caller keeps of a job while its request is on its way.
+pub(super) struct Origin {
+    pub(super) id: JobId,
+    pub(super) key: Key,
+    pub(super) function: &'static Function,
+}
+
+impl CheckedJob {
+    pub(super) fn new(context: &ManagerContext, call: CapturedCall, due: Option<Due>) -> Result<Self, LockError> {
+        let function = call.function;
+        let (key, mut job) = new_job(context, call)?;
+        if let Some(due) = due {
+            due.check(&key, &job)?;
+            job.due = due.into();
+        }
+        let origin = Origin {
+            id: JobId(job.id),
+            key,
+            function,
+        };
+        Ok(Self { job, origin })
+    }
+}
+
+pub(super) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(Key, NewJob), LockError> {
+    let settings = &context.queue;
+    let key = call.key;
+    let function = call.function;
+    let arguments = call.arguments.0.map_err(|unstorable| LockError::Unstorable {
+        key: key.clone(),
+        argument: unstorable.name,
+        source: unstorable.error.into(),
+    })?;
+    let mut trace = HashMap::new();
+    if let Some(propagation) = &settings.propagation {
+        propagation.inject(&mut trace);
+    }
+    let payload = Payload {
+        function: function.path.to_owned(),
+        arguments: Stored(arguments),
+        trace,
+    };
+    let digest = function.coalesces.then(|| payload.digest());
+    let payload = payload.encode();
+    if payload.len() > settings.max_payload_bytes {
+        return Err(LockError::JobTooLarge {
+            key,
+            bytes: payload.len(),
+            limit: settings.max_payload_bytes,
+        });
+    }
+    let job = NewJob {
+        id: random_id(),
+        group: key.as_str().to_owned(),
+        payload,
+        // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would stay
+        // zero when it is doubled for each retry.
+        delay: call.retry_delay.max(Duration::from_millis(1)),
+        digest,
+        max_attempts: function.attempts,
+        limit: settings.max_jobs,
+        due: DueTime::default(),
+    };
+    Ok((key, job))
+}

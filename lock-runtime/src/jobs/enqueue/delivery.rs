@@ -1,0 +1,157 @@
+//! Sends one batch of jobs when its turn has come, and finds out what has become of it.
+//!
+//! The IDs are generated before the first request, so that a retry does not enqueue the jobs twice.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use futures_util::FutureExt;
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+use tracing::debug;
+
+use super::checked_job::{CheckedJob, Origin};
+use super::withdrawal::Withdrawal;
+use crate::backend::jobs::{EnqueueReply, NewJob};
+use crate::backend::{Applied, BackendResult};
+use crate::context::ManagerContext;
+use crate::context::transfers::Transfer;
+use crate::error::LockError;
+use crate::hold::refusals;
+use crate::job_id::JobId;
+use crate::jobs::client::task_stopped;
+use crate::jobs::operation::Operation;
+use crate::telemetry::redaction::shown;
+
+enum Outcome {
+    /// The shutdown has come first, and nothing was sent.
+    TooLate,
+    /// The jobs are not stored, and no request can still store them.
+    NotStored(BackendResult<EnqueueReply>),
+    /// The jobs are stored, or may be.
+    Sent(BackendResult<EnqueueReply>, Option<Withdrawal>),
+}
+
+/// Returns the IDs of a batch's jobs, once the backend has confirmed it. An error comes with the
+/// number of jobs that may still run. `batch` must not be empty, and follows `earlier` jobs of its
+/// list.
+///
+/// If this future is dropped or the request times out, the jobs are withdrawn.
+pub(super) async fn deliver(
+    operation: Operation,
+    batch: Vec<CheckedJob>,
+    earlier: usize,
+) -> Result<Vec<JobId>, (LockError, usize)> {
+    let client = operation.client.clone();
+    let (jobs, origins): (Vec<_>, Vec<_>) = batch.into_iter().map(|checked| (checked.job, checked.origin)).unzip();
+    let origins = Arc::<[Origin]>::from(origins);
+    let outcome = if earlier > 0 && operation.is_too_late() {
+        Ok(Outcome::TooLate)
+    } else {
+        let (caller, outcome) = oneshot::channel();
+        client
+            .background
+            .spawn(send(operation, jobs, Arc::clone(&origins), caller));
+        // See `JobClient::request_with` for the budget.
+        unconstrained(outcome).await
+    };
+    let key = origins[0].key.clone();
+    let (reply, in_doubt) = match outcome {
+        Ok(Outcome::TooLate) => {
+            let mut error = refusals::refuse(&client.context, Some(key.clone()));
+            if earlier > 0 {
+                error = LockError::backend(Some(key), "the lock manager's grace period has ended", None);
+            }
+            return Err((error, 0));
+        }
+        Ok(Outcome::NotStored(reply)) => (reply, 0),
+        Ok(Outcome::Sent(reply, withdrawal)) => {
+            if let Some(withdrawal) = withdrawal {
+                withdrawal.dismiss();
+            }
+            (reply, origins.len())
+        }
+        Err(_) => (Err(task_stopped()), origins.len()),
+    };
+    let coalesced = match reply {
+        Ok(EnqueueReply::Stored { coalesced }) => coalesced,
+        Ok(EnqueueReply::Full(stored)) => return Err((LockError::queue_full(key, stored, origins.len()), in_doubt)),
+        Err(failure) => return Err((client.error(Some(key), failure), in_doubt)),
+    };
+    let id_of = |origin: &Origin| match coalesced.get(&origin.id.0) {
+        Some(shared) => JobId(*shared),
+        None => {
+            log_stored(&client.context, origin);
+            origin.id
+        }
+    };
+    Ok(origins.iter().map(id_of).collect())
+}
+
+/// Runs on the background thread, so that a caller that is not polled delays neither other
+/// transfers nor a shutdown.
+async fn send(operation: Operation, jobs: Vec<NewJob>, origins: Arc<[Origin]>, mut caller: oneshot::Sender<Outcome>) {
+    let client = &operation.client;
+    let transfer = Transfer {
+        bytes: jobs.iter().map(NewJob::bytes).sum(),
+        patience: client.call_timeout(),
+        since: client.background.clock.now(),
+    };
+    // All branches are cancel safe.
+    let turn = tokio::select! {
+        biased;
+        () = caller.closed() => return,
+        turn = client.context.transfers.turn(transfer, &client.background) => turn,
+        () = operation.too_late() => return drop(caller.send(Outcome::TooLate)),
+    };
+    let turn = match turn {
+        Ok(turn) => turn,
+        Err(failure) => return drop(caller.send(Outcome::NotStored(Err(failure)))),
+    };
+    let withdrawal = Withdrawal::new(client, origins);
+    // A request that has failed may still store the jobs, even if its retry is refused.
+    let unrefused = Arc::new(AtomicU32::new(0));
+    let copies = Arc::clone(&unrefused);
+    let mut request = pin!(client.retry_transfer(turn.timeout, move |store, timeout| {
+        copies.fetch_add(1, Ordering::Relaxed);
+        let copies = Arc::clone(&copies);
+        Box::pin(store.enqueue(&jobs, timeout).inspect(move |reply| {
+            if is_refusal(reply) {
+                copies.fetch_sub(1, Ordering::Relaxed);
+            }
+        }))
+    }));
+    let reply = tokio::select! {
+        biased;
+        reply = &mut request => reply,
+        () = caller.closed() => {
+            drop(withdrawal);
+            // The bytes are still in flight.
+            return turn.end(&request.await);
+        }
+    };
+    turn.end(&reply);
+    let outcome = if unrefused.load(Ordering::Relaxed) == 0 {
+        withdrawal.dismiss();
+        Outcome::NotStored(reply)
+    } else if let Ok(EnqueueReply::Stored { .. }) = reply {
+        // The caller may be dropped before it has seen the IDs.
+        Outcome::Sent(reply, Some(withdrawal))
+    } else {
+        drop(withdrawal);
+        Outcome::Sent(reply, None)
+    };
+    drop(caller.send(outcome));
+}
+
+fn is_refusal(reply: &BackendResult<EnqueueReply>) -> bool {
+    match reply {
+        Ok(reply) => matches!(reply, EnqueueReply::Full(_)),
+        Err(failure) => failure.applied != Applied::Unknown,
+    }
+}
+
+fn log_stored(context: &ManagerContext, Origin { id, key, function }: &Origin) {
+    debug!(key = %shown(key, context.redact_keys), function = function.path, job_id = %id, "job enqueued");
+}

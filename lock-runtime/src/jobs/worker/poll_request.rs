@@ -1,0 +1,88 @@
+//! Sends one poll, and turns the jobs of its reply into job leases.
+
+use std::sync::Arc;
+
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::job_lease::{JobLease, JobLeases};
+use crate::backend::BackendResult;
+use crate::backend::jobs::{LARGE_REPLY_BYTES, LeaseJobsRequest, LeasedJob, LeasedJobs, ReplySize};
+use crate::context::transfers::Transfer;
+use crate::jobs::client::CALLER_TIMEOUT;
+
+#[derive(Default)]
+pub(super) struct PollReply {
+    pub(super) reply: LeasedJobs,
+    /// The jobs that were taken out of `reply`, each with its job lease.
+    pub(super) leased: Vec<(JobLease, LeasedJob)>,
+}
+
+impl PollReply {
+    /// Returns the size of the payloads that count towards the request's limit.
+    pub(super) fn bytes(&self) -> usize {
+        let leased = self.leased.iter().map(|(_, job)| job.payload.len());
+        let unsupported = self.reply.unsupported.iter().map(|job| job.payload.len());
+        leased.chain(unsupported).sum()
+    }
+
+    /// Returns the size that the poll after `request` needs.
+    pub(super) fn next_size(&self, request: &LeaseJobsRequest) -> ReplySize {
+        if self.reply.has_skipped_large_job || self.bytes() >= request.small_reply_bytes() {
+            ReplySize::Large
+        } else {
+            ReplySize::Small
+        }
+    }
+}
+
+/// Leases jobs. Cancel safe: if this future is dropped, a background task still receives the reply
+/// and returns the jobs to the queue.
+pub(super) async fn lease_jobs(
+    leases: &Arc<JobLeases>,
+    request: LeaseJobsRequest,
+    in_flight: TaskTrackerToken,
+) -> BackendResult<PollReply> {
+    let owner = Arc::clone(leases);
+    // A shutdown must wait for the reply, so that its jobs are returned.
+    let unfinished = (leases.client.context.shutdown.task_token(), in_flight);
+    let poll = async move {
+        let reply = send(&owner, request).await;
+        drop(unfinished);
+        reply
+    };
+    leases.client.in_background(poll).await
+}
+
+async fn send(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> BackendResult<PollReply> {
+    let client = &leases.client;
+    let clock = client.background.clock;
+    let turn = match request.reply_size {
+        ReplySize::Small => None,
+        ReplySize::Large => {
+            let transfer = Transfer {
+                bytes: LARGE_REPLY_BYTES.saturating_add(client.context.queue.max_payload_bytes),
+                patience: CALLER_TIMEOUT,
+                since: clock.now(),
+            };
+            let turn = client.context.transfers.turn(transfer, &client.background);
+            match leases.unless_stopping(turn).await {
+                Some(turn) => Some(turn?),
+                None => return Ok(PollReply::default()),
+            }
+        }
+    };
+    let timeout = turn.as_ref().map_or(CALLER_TIMEOUT, |turn| turn.timeout);
+    let sent = clock.now();
+    let reply = client.retry_transfer(timeout, move |store, timeout| store.lease(&request, timeout));
+    let reply = reply.await;
+    if let Some(turn) = turn {
+        turn.end(&reply);
+    }
+    let mut reply = reply?;
+    let jobs = std::mem::take(&mut reply.leased);
+    let leased = jobs.into_iter().map(|job| (JobLease::new(leases, &job, sent), job));
+    Ok(PollReply {
+        leased: leased.collect(),
+        reply,
+    })
+}

@@ -1,0 +1,96 @@
+//! Caches the result of a call with `once`.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::refused_result::store_or_record_refusal;
+use super::state::LeaseInner;
+use crate::backend::transfer::transfer_time;
+use crate::backend::{BackendResult, REPLY_TIMEOUT, ResultBackend, StoreResult, retry_transient};
+use crate::background::runtime::{BackgroundRuntime, Deadline, Elapsed};
+use crate::context::transfers::Transfer;
+use crate::context::warnings::Warning;
+use crate::once::record::NewResult;
+
+/// What the request that caches a result does to the lock.
+#[derive(Clone, Copy)]
+pub(super) enum Afterwards {
+    Release,
+    KeepLock,
+}
+
+/// Caches the result. Gives up once the server has answered no transfer for one ttl, and then
+/// returns false.
+pub(super) async fn store_result(
+    lease: &LeaseInner,
+    result: &NewResult,
+    afterwards: Afterwards,
+    background: &Arc<BackgroundRuntime>,
+) -> bool {
+    let context = &lease.context;
+    let Some(results) = &context.capabilities.results else {
+        return false;
+    };
+    let transfer = Transfer {
+        bytes: result.record.len(),
+        patience: lease.options.ttl,
+        since: background.clock.now(),
+    };
+    let stored = match context.transfers.turn(transfer, background).await {
+        Ok(turn) => {
+            let deadline = Deadline::after(background, turn.timeout);
+            let stored = write(lease, &**results, result, afterwards, &deadline).await;
+            turn.end(&stored);
+            stored
+        }
+        Err(failure) => Err(failure),
+    };
+    match &stored {
+        Ok(true) => {}
+        Ok(false) => {
+            if let Some(suppressed) = context.warnings.admit(Warning::OtherResultCached) {
+                lease.telemetry.other_result_cached(lease.key(), suppressed);
+            }
+        }
+        Err(failure) => lease.report_not_cached(&failure.reason),
+    }
+    stored.is_ok()
+}
+
+/// Retries until the deadline. Returns false if another result was cached first.
+async fn write(
+    lease: &LeaseInner,
+    results: &dyn ResultBackend,
+    result: &NewResult,
+    afterwards: Afterwards,
+    deadline: &Deadline,
+) -> BackendResult<bool> {
+    let store = |timeout: Duration| {
+        let release = match afterwards {
+            Afterwards::Release => Some(lease.after_release()),
+            Afterwards::KeepLock => None,
+        };
+        let request = StoreResult {
+            claim: &lease.claim,
+            result,
+            release,
+            ttl: lease.options.ttl,
+        };
+        store_or_record_refusal(lease, results, request, timeout)
+    };
+    let reply_timeout = REPLY_TIMEOUT + transfer_time(result.record.len());
+    let retries = retry_transient(deadline, || store(deadline.left().min(reply_timeout)));
+    // A write without a reply may be lost, so it is repeated. It may also be slow, as the next
+    // would be, so it is still awaited.
+    let mut first_write = pin!(store(deadline.left()));
+    match deadline.within(reply_timeout).limit(&mut first_write).await {
+        Ok(Err(failure)) if !failure.kind.is_final() && !deadline.left().is_zero() => retries.await,
+        Ok(reply) => reply,
+        Err(Elapsed) => tokio::select! {
+            biased;
+            Ok(is_first_result) = first_write => Ok(is_first_result),
+            stored = retries => stored,
+        },
+    }
+}
