@@ -24,6 +24,7 @@ pub(crate) struct History {
     /// What bodies have started, and may not await.
     pub(crate) tasks: Vec<JoinHandle<()>>,
     pub(crate) closures: Vec<Closure>,
+    pub(crate) lists: Vec<List>,
     pub(crate) forced: Vec<ForcedRelease>,
     /// The replicas whose shutdown has begun.
     pub(crate) shut_down: BTreeSet<usize>,
@@ -48,6 +49,15 @@ pub(crate) struct WorkerId {
     pub(crate) replica: usize,
     /// The number of workers that the replica had before.
     pub(crate) restarts: usize,
+}
+
+#[derive(Default)]
+pub(crate) struct List {
+    /// What `enqueue_all` has reported.
+    pub(crate) enqueued: usize,
+    pub(crate) in_doubt: usize,
+    /// The position in the list of each job that has run.
+    pub(crate) runs: Vec<usize>,
 }
 
 pub(crate) struct ForcedRelease {

@@ -27,10 +27,25 @@ pub(crate) struct Step {
 #[derive(Clone)]
 pub(crate) enum Action {
     Call(Arc<Node>),
+    /// `enqueue_all` with this many jobs.
+    List(usize),
     ForceRelease(char),
     RestartWorker,
-    Shutdown { grace: Duration },
+    Shutdown {
+        grace: Duration,
+    },
     Network(NetworkFault),
+    Strain(Strain),
+}
+
+/// What the first replica suffers for a few seconds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Strain {
+    /// It enqueues several lists at once, over a link of 4 Mbit/s.
+    SlowLink,
+    /// Its manager runs for less than half of the time.
+    Starved,
+    StarvedWithFrozenServer,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +58,7 @@ pub(crate) enum NetworkFault {
     Pauses,
 }
 
-/// Whether a program has a [`NetworkFault`].
+/// Whether a program has a [`NetworkFault`], or a [`Strain`] in its place.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Network {
     Reliable,
@@ -186,6 +201,13 @@ impl Program {
         if network != Network::Reliable {
             steps.push(generator.network_fault(network));
         }
+        if rng.u8(..12) == 0 {
+            steps.push(Step {
+                at: ms(rng.u64(0..25) * 100),
+                replica: rng.usize(..replicas.len()),
+                action: Action::List(rng.usize(1..=5)),
+            });
+        }
         steps.sort_by_key(|step| step.at);
         Self { seed, replicas, steps }
     }
@@ -311,11 +333,13 @@ impl Generator {
             1 => NetworkFault::Pauses,
             _ => NetworkFault::Outage(ms(rng.choice([100, 1_000, 2_500]).unwrap())),
         };
-        Step {
-            at,
-            replica: 0,
-            action: Action::Network(fault),
-        }
+        let action = if network == Network::FailsOnce && rng.u8(..4) == 0 {
+            let strains = [Strain::SlowLink, Strain::Starved, Strain::StarvedWithFrozenServer];
+            Action::Strain(rng.choice(strains).unwrap())
+        } else {
+            Action::Network(fault)
+        };
+        Step { at, replica: 0, action }
     }
 }
 
@@ -330,6 +354,8 @@ impl fmt::Display for Program {
             write!(f, "at {at:?}, replica {replica}: ")?;
             match action {
                 Action::Call(node) => node.write(f, 0)?,
+                Action::List(jobs) => writeln!(f, "enqueue_all, with {jobs} jobs")?,
+                Action::Strain(strain) => writeln!(f, "{strain:?}")?,
                 Action::ForceRelease(key) => writeln!(f, "force_release({key})")?,
                 Action::RestartWorker => writeln!(f, "restart the worker")?,
                 Action::Shutdown { grace } => writeln!(f, "shutdown({grace:?})")?,

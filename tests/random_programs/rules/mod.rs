@@ -8,6 +8,7 @@ pub(crate) mod closures;
 mod compensations;
 mod deadlocks;
 mod jobs;
+mod lists;
 mod outages;
 mod reentry;
 mod results;

@@ -2,8 +2,10 @@
 
 pub(crate) mod body;
 mod closures;
+mod lists;
 pub(crate) mod network;
 pub(crate) mod replica;
+mod strain;
 mod ties;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -169,6 +171,7 @@ async fn execute(program: &Program, replicas: &[Replica]) {
         sleep(CHECK_INTERVAL).await;
     }
     check_jobs(first).await;
+    first.history().check_lists();
     let is_free = until_free(first).await;
     first.history().check(is_free, "no lock is left in the end");
     first.history().check_compensations();

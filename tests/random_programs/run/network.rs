@@ -24,7 +24,7 @@ pub(super) struct Link {
     namespace: String,
     servers: Servers,
     /// When the network has failed.
-    outage: Absences,
+    pub(super) outage: Absences,
     slow: Arc<Absences>,
 }
 
@@ -67,11 +67,16 @@ impl Link {
         }
     }
 
-    pub(super) async fn fail(&self, fault: NetworkFault, first: &LockManager) {
-        let proxy = match &self.servers {
+    /// Returns the proxy that fails.
+    pub(super) fn proxy(&self) -> &Proxy {
+        match &self.servers {
             Servers::Single { proxy, .. } => proxy,
             Servers::Cluster(group) => group.proxy(DEAD_NODE),
-        };
+        }
+    }
+
+    pub(super) async fn fail(&self, fault: NetworkFault, first: &LockManager) {
+        let proxy = self.proxy();
         match fault {
             NetworkFault::Outage(length) => {
                 self.outage.begin();
@@ -143,11 +148,11 @@ enum Last {
 }
 
 impl Absences {
-    fn begin(&self) {
+    pub(super) fn begin(&self) {
         *self.0.lock().unwrap() = Last::Now;
     }
 
-    fn end(&self) {
+    pub(super) fn end(&self) {
         *self.0.lock().unwrap() = Last::Until(Instant::now());
     }
 

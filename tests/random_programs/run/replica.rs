@@ -10,9 +10,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
 
-use super::OnDrop;
 use super::network::Link;
 use super::ties::Database;
+use super::{OnDrop, lists, strain};
 use crate::functions::{Arguments, Error, Lock, Reply};
 use crate::history::{Call, ForcedRelease, History, Outcome, WorkerId};
 use crate::program::{Action, NetworkFault, Node, Step};
@@ -65,6 +65,8 @@ impl Replica {
         sleep(step.at).await;
         match step.action {
             Action::Call(node) => self.call(node, None).await,
+            Action::List(jobs) => drop(lists::enqueue(&self, jobs).await),
+            Action::Strain(kind) => strain::apply(kind, &self, self.link()).await,
             Action::ForceRelease(key) => self.force_release(key).await,
             Action::RestartWorker => self.restart_worker.notify_one(),
             Action::Shutdown { grace } => self.shut_down(grace).await,
@@ -72,10 +74,13 @@ impl Replica {
         }
     }
 
+    fn link(&self) -> &Link {
+        self.shared.link.as_ref().expect("this setup has no network faults")
+    }
+
     async fn break_network(&self, fault: NetworkFault) {
-        let link = self.shared.link.as_ref().expect("this setup has no network faults");
         self.history().note(format!("{fault:?} begins"));
-        link.fail(fault, &self.own).await;
+        self.link().fail(fault, &self.own).await;
         self.history().note(format!("{fault:?} ends"));
     }
 

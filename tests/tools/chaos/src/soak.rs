@@ -5,6 +5,7 @@ mod callers;
 mod check;
 pub(crate) mod flags;
 mod functions;
+mod lists;
 mod log;
 pub(crate) mod run;
 pub(crate) mod scale;

@@ -119,4 +119,5 @@ fn jobs_run_in_order_despite_killed_workers() {
         table.number("runs that a kill cut off") >= 4,
         "too few workers were killed during a job"
     );
+    assert_eq!(table.number("resumed lists, their jobs in doubt"), 3);
 }

@@ -117,3 +117,9 @@ pub(crate) async fn rebuild(#[state] log: &Log, index: u32) -> Result<(), SoakEr
     tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     Ok(log.rebuilt(index, version).await?)
 }
+
+/// A job of a list that fails, and is resumed.
+#[distributed_lock(key = "item:<list>:<job>", on_conflict = "queue")]
+pub(crate) async fn list_item(#[state] log: &Log, list: u32, job: u32, _padding: String) -> Result<(), SoakError> {
+    Ok(log.list_job_ran(list, job).await?)
+}

@@ -104,6 +104,19 @@ impl Log {
         Ok(time.as_deref().map(humantime::parse_rfc3339).transpose()?)
     }
 
+    pub(crate) async fn list_job_ran(&self, list: u32, job: u32) -> Result<(), redis::RedisError> {
+        self.connection
+            .clone()
+            .rpush(format!("list {list}"), job)
+            .await
+            .map(drop)
+    }
+
+    /// Returns the position in the list of each job that has run.
+    pub(crate) async fn list_runs(&self, list: u32) -> Result<Vec<String>, redis::RedisError> {
+        self.connection.clone().lrange(format!("list {list}"), 0, -1).await
+    }
+
     /// Changes the data of an index.
     pub(crate) async fn change(&self, index: u32) -> Result<(), redis::RedisError> {
         self.connection

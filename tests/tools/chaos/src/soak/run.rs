@@ -16,6 +16,7 @@ use super::callers::Callers;
 use super::check::{CallId, check};
 use super::flags::{Plan, Servers};
 use super::functions::{SoakError, crash, fail, rebuild, step};
+use super::lists::ResumedLists;
 use super::log::{Event, Log};
 use super::scheduled::Scheduled;
 use super::workers::Workers;
@@ -63,7 +64,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         let some = guards.drain(..guards.len().min(PRODUCERS as usize));
         try_join_all(some.map(LockGuard::release)).await?;
     }
-    let mut workers = Workers::start(plan, url, log_server.url(), log.clone())?;
+    let mut workers = Workers::start(plan, url.clone(), log_server.url(), log.clone())?;
     let started = Instant::now();
     let indexes = plan.calls.div_ceil(JOBS_PER_INDEX);
     let changes = tokio::spawn(change_indexes(locks.clone(), log.clone(), indexes));
@@ -96,6 +97,9 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     }
     let while_idle = Scheduled::while_idle(plan, &locks, &log).await?;
     drain(Duration::MAX, &locks, &mut workers, started, || true).await?;
+    // A kill would be another reason for a second run.
+    let lists = ResumedLists::enqueue(&locks, &log, &url, single_port(plan, &url)).await?;
+    drain(Duration::MAX, &locks, &mut workers, started, || true).await?;
     let cancelled_under_lock = callers.cancelled_under_lock.into_inner();
     let (kills, crashes) = (workers.kills, workers.crashes);
     workers.stop().await?;
@@ -106,6 +110,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     let rebuilds = try_join_all((0..indexes).map(|index| log.rebuilds(index))).await?;
     let under_load = under_load.check(&log, &events).await?;
     let while_idle = while_idle.check(&log, &events).await?;
+    let lists = lists.check(&log).await?;
     let rate = |time: Duration| format!("{:.0}", f64::from(plan.calls) / time.as_secs_f64());
     let row = |name: &str, value: &dyn Display| println!("{name:<52}{value}");
     println!();
@@ -137,7 +142,12 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         "greatest lateness with idle workers",
         &format!("{} ms", while_idle.lateness.as_millis()),
     );
+    row(
+        "resumed lists, their jobs in doubt",
+        &format!("{}, {}", lists.lists, lists.in_doubt),
+    );
     let must_be_zero = [
+        ("lost or repeated jobs of lists", lists.wrong),
         (
             "calls without a run after them",
             rebuilds.iter().filter(|(_, is_current)| !is_current).count() as u64,
@@ -191,6 +201,15 @@ fn start_servers(plan: &Plan) -> (Remote, String) {
         _ => servers.url(),
     };
     (servers, url)
+}
+
+/// Returns the port of the only server in `url`.
+fn single_port(plan: &Plan, url: &str) -> Option<u16> {
+    let (_, rest) = url.split_once("127.0.0.1:")?;
+    match plan.topology {
+        Servers::Single | Servers::Postgres => rest.split(['/', '?']).next()?.parse().ok(),
+        Servers::Cluster => None,
+    }
 }
 
 /// Changes each index several times, and asks for a rebuild after each change.
