@@ -152,7 +152,8 @@ impl ServerArgs {
 
 /// Empty variables count as unset.
 fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.is_empty())
+    let value = env::var_os(name).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().into_owned())
 }
 
 impl Server {

@@ -11,6 +11,11 @@ pub(super) fn check(namespace: &str) -> Result<(), String> {
              `.env`, save that file with Unix line endings"
         ));
     }
+    if namespace.contains(char::REPLACEMENT_CHARACTER) {
+        return Err(format!(
+            "the namespace {namespace:?} was not UTF-8; if it comes from a file such as `.env`, save that file as UTF-8"
+        ));
+    }
     if namespace.starts_with(is_stray) || namespace.ends_with(is_stray) {
         return Err(format!(
             "the namespace {namespace:?} begins or ends with white space or a quote; write {:?}",
@@ -27,7 +32,11 @@ pub(super) fn check(namespace: &str) -> Result<(), String> {
 
 /// Returns true for what one reader of a settings file removes, and another leaves around a value.
 fn is_stray(character: char) -> bool {
-    character.is_whitespace() || matches!(character, '"' | '\'' | '`' | '\u{feff}')
+    character.is_whitespace()
+        || matches!(
+            character,
+            '"' | '\'' | '`' | '‘' | '’' | '“' | '”' | '\u{200b}' | '\u{feff}'
+        )
 }
 
 /// Returns true if the namespace has no `{`, or has a complete, non-empty Redis Cluster hash tag
