@@ -300,3 +300,24 @@ async fn run_without_lock_counts_as_outcome_unlocked() {
     until_acquired("optional", "unlocked", 2.0).await;
     until_acquired("optional", "unavailable", 0.0).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn end_of_wait_counts_as_what_the_call_then_does() {
+    #[distributed_lock(key = "late:runs", on_conflict = "retry", on_timeout = "run", manager = locks)]
+    #[distributed_lock(key = "late:skips", on_conflict = "retry", on_timeout = "skip", manager = locks)]
+    async fn late(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+    let locks = locks();
+    let _upper = locks.lock("late:runs").acquire().await.unwrap();
+    late(&locks).await.unwrap();
+    until_acquired("late:runs", "unlocked", 1.0).await;
+    until_acquired("late:runs", "conflict", 0.0).await;
+
+    // A call whose body does not start is not counted as unlocked.
+    let _lower = locks.lock("late:skips").acquire().await.unwrap();
+    late(&locks).await.unwrap();
+    until_acquired("late:skips", "skipped", 1.0).await;
+    until_acquired("late:runs", "conflict", 1.0).await;
+    until_acquired("late:runs", "unlocked", 1.0).await;
+}

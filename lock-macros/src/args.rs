@@ -1,7 +1,7 @@
 //! Parses the options of the attribute.
 
 use crate::error::Errors;
-use crate::option_value::{self, Key, OnLost, OnUnavailable, Permits, Policy, Renew, Time, Value, Wait};
+use crate::option_value::{self, Key, OnLost, OnTimeout, OnUnavailable, Permits, Policy, Renew, Time, Value, Wait};
 use crate::suggest::suggest;
 use crate::used_variables;
 use proc_macro2::{Span, TokenStream, TokenTree};
@@ -12,11 +12,12 @@ use syn::parse::{ParseStream, Parser};
 use syn::{Expr, Ident, LitStr, Path, Token, token};
 
 /// All options, in the order of the documentation.
-pub(crate) const OPTIONS: [&str; 25] = [
+pub(crate) const OPTIONS: [&str; 26] = [
     "key",
     "ttl",
     "on_conflict",
     "wait",
+    "on_timeout",
     "once",
     "error",
     "manager",
@@ -88,6 +89,7 @@ pub(crate) struct Args {
     pub(crate) ttl: Option<Given<Time>>,
     pub(crate) on_conflict: Option<Given<Policy>>,
     pub(crate) wait: Option<Given<Wait>>,
+    pub(crate) on_timeout: Option<Given<OnTimeout>>,
     pub(crate) backoff: Option<Given<(Duration, Duration)>>,
     pub(crate) shared: Option<Given<bool>>,
     pub(crate) permits: Option<Given<Permits>>,
@@ -137,6 +139,11 @@ impl Args {
     /// Returns the `on_conflict` policy, or the default if the option is missing or invalid.
     pub(crate) fn policy(&self) -> Policy {
         self.on_conflict.as_ref().map_or(Policy::Fail, |given| given.value)
+    }
+
+    /// Returns the value of `on_timeout`, or the default if the option is missing or invalid.
+    pub(crate) fn on_timeout(&self) -> OnTimeout {
+        self.on_timeout.as_ref().map_or(OnTimeout::Fail, |given| given.value)
     }
 
     /// Returns the value of `on_unavailable`, or the default if the option is missing or invalid.
@@ -279,6 +286,7 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
         "ttl" => args.ttl = given(name, value, option_value::duration, errors),
         "on_conflict" => args.on_conflict = given(name, value, option_value::policy, errors),
         "wait" => args.wait = given(name, value, option_value::wait, errors),
+        "on_timeout" => args.on_timeout = given(name, value, option_value::on_timeout, errors),
         "backoff" => args.backoff = given(name, value, option_value::backoff, errors),
         "shared" => args.shared = given(name, value, option_value::flag, errors),
         "permits" => args.permits = given(name, value, option_value::permits, errors),
@@ -388,7 +396,7 @@ mod tests {
     #[test]
     fn every_option_is_parsed() {
         let args = good(quote! {
-            key = "k", keys = ids, ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
+            key = "k", keys = ids, ttl = "10s", on_conflict = "retry", wait = "1s", on_timeout = "skip", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
             fingerprint = body, retry_delay = "4s", retry_if = is_transient, attempts = 5,
             coalesce, formerly = ["a::b", "a::c"], renew = "3s", max_hold = "1m", hold_at_least = "2s", on_unavailable = "run", on_lost = "continue", compensate = undo(), reentrant, error = refuse, manager = self.locks,
             crate = ::locks,
@@ -402,6 +410,7 @@ mod tests {
             value(args.backoff),
             (Duration::from_millis(1), Duration::from_millis(2))
         );
+        assert_eq!(value(args.on_timeout), OnTimeout::Skip);
         assert!(value(args.shared));
         assert!(matches!(value(args.permits), Permits::Number(3)));
         assert_eq!(constant(args.once), Duration::from_secs(24 * 3600));

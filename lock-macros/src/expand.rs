@@ -7,7 +7,7 @@
 
 use crate::body::Form;
 use crate::item::Item;
-use crate::option_value::{OnLost, OnUnavailable, Permits, Policy, Renew, Time, Wait, look_through};
+use crate::option_value::{OnLost, OnTimeout, OnUnavailable, Permits, Policy, Renew, Time, Wait, look_through};
 use crate::plan::{Compensation, Key, KeyPart, OncePlan, Plan};
 use crate::syntax::plain;
 use crate::tokens::{Private, Steps, constant, function_path, group, located, mixed, mixed_site, replace_content};
@@ -301,7 +301,7 @@ fn output_span(item: &Item) -> Span {
 fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let span = output_span(item);
-    let may_skip = plan.stack().any(|plan| plan.options.policy.skips());
+    let may_skip = plan.stack().any(|plan| plan.options.may_skip());
     let policy = if may_skip { Policy::Skip } else { plan.options.policy };
     if let Some(convert) = &plan.error {
         let convert_span = located(convert);
@@ -543,6 +543,11 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         Some(Permits::Expression(_)) => None,
     };
     let permits = permits.map(|permits| quote_spanned!(mixed_site()=> permits(#permits)));
+    let on_timeout = match options.on_timeout {
+        OnTimeout::Fail => None,
+        OnTimeout::Skip => Some(quote!(skip_after_timeout())),
+        OnTimeout::Run => Some(quote!(run_after_timeout())),
+    };
     let on_unavailable = match options.on_unavailable {
         OnUnavailable::Fail => None,
         OnUnavailable::Run => Some(quote!(run_when_unavailable())),
@@ -554,6 +559,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
     let setters = [
         duration_setter("ttl", options.ttl.as_ref()),
         wait,
+        on_timeout,
         backoff,
         renew,
         duration_setter("max_hold", options.max_hold.as_ref()),

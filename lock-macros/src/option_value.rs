@@ -93,6 +93,32 @@ pub(crate) enum Permits {
 
 #[derive(Debug, Clone, Copy)]
 #[cfg_attr(test, derive(PartialEq))]
+pub(crate) enum OnTimeout {
+    Fail,
+    Skip,
+    Run,
+}
+
+impl OnTimeout {
+    /// Returns true if the end of the wait returns `Ok` without a result.
+    pub(crate) fn skips(self) -> bool {
+        match self {
+            Self::Skip => true,
+            Self::Fail | Self::Run => false,
+        }
+    }
+
+    /// Returns true if the body can run without its lock.
+    pub(crate) fn runs_unlocked(self) -> bool {
+        match self {
+            Self::Run => true,
+            Self::Fail | Self::Skip => false,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+#[cfg_attr(test, derive(PartialEq))]
 pub(crate) enum OnUnavailable {
     Fail,
     Run,
@@ -265,6 +291,13 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
              timeout such as `wait = \"10s\"`"
         ));
     }
+    if value.string().as_deref() == Some("run") {
+        return Err(
+            "unknown policy `run`: to wait a moment and then run without the lock, use `on_timeout`, as in \
+             `#[distributed_lock(key = \"prices\", on_conflict = \"retry\", wait = \"1s\", on_timeout = \"run\")]`"
+                .to_owned(),
+        );
+    }
     let policy = one_of(name, value, "policy", "policies", &policies)?;
     if policy.enqueues() {
         // This crate's unit tests may use `"queue"` even if the Cargo feature is off.
@@ -340,6 +373,15 @@ pub(crate) fn texts(name: &Ident, value: &Value) -> Result<Vec<LitStr>, String> 
              \"shop::old_name\"`"
         )
     })
+}
+
+pub(crate) fn on_timeout(name: &Ident, value: &Value) -> Result<OnTimeout, String> {
+    let reactions = [
+        ("fail", OnTimeout::Fail),
+        ("skip", OnTimeout::Skip),
+        ("run", OnTimeout::Run),
+    ];
+    one_of(name, value, "`on_timeout` value", "valid values", &reactions)
 }
 
 pub(crate) fn on_unavailable(name: &Ident, value: &Value) -> Result<OnUnavailable, String> {

@@ -1,6 +1,6 @@
 //! The validated options, from which `expand` generates the code.
 
-use crate::option_value::{OnLost, OnUnavailable, Permits, Policy, Renew, Time, Wait};
+use crate::option_value::{OnLost, OnTimeout, OnUnavailable, Permits, Policy, Renew, Time, Wait};
 use proc_macro2::{Span, TokenStream};
 use quote::{ToTokens, quote};
 use std::time::Duration;
@@ -38,6 +38,7 @@ pub(crate) struct LockOptions {
     pub(crate) policy: Policy,
     pub(crate) ttl: Option<Time>,
     pub(crate) wait: Option<Wait>,
+    pub(crate) on_timeout: OnTimeout,
     pub(crate) backoff: Option<(Duration, Duration)>,
     pub(crate) renew: Option<Renew>,
     pub(crate) max_hold: Option<Time>,
@@ -47,6 +48,13 @@ pub(crate) struct LockOptions {
     pub(crate) reentrant: bool,
     pub(crate) shared: bool,
     pub(crate) permits: Option<Permits>,
+}
+
+impl LockOptions {
+    /// Returns true if a held lock can make the call return `Ok` without a result.
+    pub(crate) fn may_skip(&self) -> bool {
+        self.policy.skips() || self.on_timeout.skips()
+    }
 }
 
 /// One key in the `key` option, or the whole `keys` option.

@@ -112,6 +112,7 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
     let on_lost = |args: &Args| args.on_lost.as_ref().map_or(OnLost::Abort, |given| given.value);
     let error = |args: &Args| args.error.as_ref().map(|given| given.at.to_string());
     let policy = args.policy();
+    let on_timeout = args.on_timeout();
     let is_below_once = any(&|upper| upper.has("once"));
     let limits_own_queue = args.has("permits") && any(&|upper| upper.policy().enqueues() && has_same_lock(upper, args));
     let rules = [
@@ -142,6 +143,18 @@ fn check_below(args: &Args, upper: &[&Args], errors: &mut Errors) {
             policy.skips() && is_below_once,
             "a skipped call has no result for the `once` above: move this attribute above it, or write \
              `on_conflict = \"retry\"`",
+        ),
+        (
+            "on_timeout",
+            (on_timeout.skips() || on_timeout.runs_unlocked()) && any(&|upper| upper.policy().enqueues()),
+            "a job whose wait for a lower lock ends tries again later: leave `on_timeout` out, or move this \
+             attribute to a function that the job calls",
+        ),
+        (
+            "on_timeout",
+            on_timeout.skips() && is_below_once,
+            "a skipped call has no result for the `once` above: move this attribute above it, or leave `on_timeout` \
+             out",
         ),
         (
             "once",

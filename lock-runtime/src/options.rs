@@ -42,7 +42,7 @@ pub(crate) enum Caller {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnConflict {
     Fail,
-    Retry,
+    Retry(OnTimeout),
     Skip,
     /// Acquires like `Fail`. On a conflict, the caller enqueues a job.
     Queue,
@@ -52,11 +52,36 @@ impl OnConflict {
     /// Returns the value of the metric label `outcome` for an acquire that ends in a conflict.
     pub(crate) const fn metric_label(self) -> &'static str {
         match self {
-            Self::Fail | Self::Retry => "conflict",
-            Self::Skip => "skipped",
+            Self::Fail | Self::Retry(OnTimeout::Fail | OnTimeout::Run) => "conflict",
+            Self::Skip | Self::Retry(OnTimeout::Skip) => "skipped",
             Self::Queue => "queued",
         }
     }
+
+    /// Returns true if a call whose acquire has ended with `error` is skipped.
+    pub(crate) fn skips(self, error: &LockError) -> bool {
+        matches!(self, Self::Skip | Self::Retry(OnTimeout::Skip)) && is_timeout(error)
+    }
+
+    /// Returns true if a call whose acquire has ended with `error` goes on without this lock.
+    pub(crate) fn runs_unlocked(self, error: &LockError) -> bool {
+        self == Self::Retry(OnTimeout::Run) && is_timeout(error)
+    }
+}
+
+/// Returns true if the wait is over, however short it was, and another caller has the lock. A
+/// deadlock is a conflict too, but it ends the wait early, so that the caller frees its own locks.
+fn is_timeout(error: &LockError) -> bool {
+    error.is_conflict() && !error.is_deadlock()
+}
+
+/// What a call does if its wait ends while another caller holds the lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnTimeout {
+    Fail,
+    Skip,
+    /// The call goes on without this lock.
+    Run,
 }
 
 /// What a call does if its backend is away.
@@ -277,7 +302,7 @@ impl CallOptions {
 
     #[must_use]
     pub const fn retry() -> Self {
-        Self::new(OnConflict::Retry)
+        Self::new(OnConflict::Retry(OnTimeout::Fail))
     }
 
     #[must_use]
@@ -316,7 +341,7 @@ impl CallOptions {
     #[cfg(any(test, feature = "queue"))]
     pub(crate) const fn for_job(mut self, age: Duration) -> Self {
         self.role = Role::Job;
-        self.on_conflict = OnConflict::Retry;
+        self.on_conflict = OnConflict::Retry(OnTimeout::Fail);
         self.head_start = age;
         self
     }
@@ -370,7 +395,7 @@ impl CallOptions {
     }
 
     pub(crate) const fn retry_forever(mut self) -> Self {
-        self.on_conflict = OnConflict::Retry;
+        self.on_conflict = OnConflict::Retry(OnTimeout::Fail);
         self.wait_forever()
     }
 
@@ -401,6 +426,18 @@ impl CallOptions {
     #[must_use]
     pub const fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
         self.hold_at_least = Some(hold_at_least);
+        self
+    }
+
+    #[must_use]
+    pub const fn skip_after_timeout(mut self) -> Self {
+        self.on_conflict = OnConflict::Retry(OnTimeout::Skip);
+        self
+    }
+
+    #[must_use]
+    pub const fn run_after_timeout(mut self) -> Self {
+        self.on_conflict = OnConflict::Retry(OnTimeout::Run);
         self
     }
 
@@ -553,8 +590,8 @@ impl CallOptions {
             // replicas start a scheduled task at the same time, so a short outage would otherwise
             // make them all miss the run.
             (OnConflict::Skip, _) => (None, Some(default_wait.unwrap_or(DEFAULT_WAIT))),
-            (OnConflict::Retry, Some(wait)) => (Some(wait), Some(wait)),
-            (OnConflict::Retry, None) => {
+            (OnConflict::Retry(_), Some(wait)) => (Some(wait), Some(wait)),
+            (OnConflict::Retry(_), None) => {
                 let after_ttl = ttl.saturating_add(DEFAULT_WAIT_AFTER_TTL);
                 (Some(after_ttl.clamp(DEFAULT_WAIT, MAX_DURATION)), Some(DEFAULT_WAIT))
             }

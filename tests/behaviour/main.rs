@@ -53,6 +53,7 @@ mod stuck;
 mod subscribers;
 mod support;
 mod templates;
+mod timeouts;
 mod tracing;
 mod value_limits;
 mod values;

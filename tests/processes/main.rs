@@ -7,6 +7,7 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
+mod cache;
 mod duplicate_path;
 mod exclusion;
 mod exits;

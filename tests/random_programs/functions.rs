@@ -1,5 +1,7 @@
 //! The annotated functions that programs call. To test another option, add a row to the table.
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use lock_runtime::jobs::{JobId, Queued};
 use lock_runtime::{LockError, Skipped, distributed_lock};
@@ -34,6 +36,8 @@ functions! {
     fail: own(key = "<call.a>");
     skip: own(key = "<call.a>", on_conflict = "skip");
     retry_briefly: own(key = "<call.a>", on_conflict = "retry", wait = "300ms");
+    skips_late: own(key = "<call.a>", on_conflict = "retry", wait = "2000ms", on_timeout = "skip");
+    runs_late: own(key = "<call.a>", on_conflict = "retry", wait = "300ms", on_timeout = "run");
     renewed_often: own(key = "<call.a>", on_conflict = "retry", ttl = "3s");
     never_renewed: own(key = "<call.a>", on_conflict = "retry", ttl = "1s", renew = false);
     held_longer: own(key = "<call.a>", on_conflict = "retry", hold_at_least = "500ms");
@@ -57,6 +61,15 @@ functions! {
     stack_skips:
         own(key = "<call.a>", on_conflict = "retry", max_hold = "2s")
         own(key = "<call.b>", on_conflict = "skip");
+    stack_skips_late:
+        own(key = "<call.a>", on_conflict = "retry")
+        own(key = "<call.b>", on_conflict = "retry", wait = "300ms", on_timeout = "skip");
+    stack_top_runs_late:
+        own(key = "<call.a>", on_conflict = "retry", wait = "300ms", on_timeout = "run")
+        own(key = "<call.b>", on_conflict = "retry");
+    stack_bottom_runs_late:
+        own(key = "<call.a>", on_conflict = "retry")
+        own(key = "<call.b>", on_conflict = "retry", wait = "2000ms", on_timeout = "run");
     stack_limited:
         own(key = "<call.a>", on_conflict = "retry")
         own(key = "limit", on_conflict = "retry", permits = 2);
@@ -195,6 +208,16 @@ impl Lock {
     /// Returns the field of [`Replica`] that has the lock's manager.
     pub(crate) fn manager(&self) -> &str {
         plain_value(self.options, "manager").unwrap()
+    }
+
+    pub(crate) fn runs_after_timeout(&self) -> bool {
+        plain_value(self.options, "on_timeout") == Some("\"run\"")
+    }
+
+    /// Returns the attribute's `wait`, which the table gives in milliseconds, or else zero.
+    pub(crate) fn wait(&self) -> Duration {
+        let millis = |text: &str| text.trim_matches(['"', 'm', 's']).parse().unwrap();
+        Duration::from_millis(plain_value(self.options, "wait").map_or(0, millis))
     }
 
     pub(crate) fn is_exclusive(&self) -> bool {

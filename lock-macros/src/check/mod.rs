@@ -8,7 +8,7 @@ use crate::compensation;
 use crate::duration::{MIN_TTL, display};
 use crate::error::Errors;
 use crate::item::Item;
-use crate::option_value::{Key as KeyOption, OnLost, Permits, Renew, Time};
+use crate::option_value::{Key as KeyOption, OnLost, Permits, Renew, Time, Wait};
 use crate::placeholder_expr;
 use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
@@ -27,6 +27,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     check_renew(&args, errors);
     check_max_hold(&args, errors);
     check_options_of_a_policy(&args, errors);
+    check_on_timeout_needs_limit(&args, errors);
     check_fingerprint_needs_once(&args, errors);
     check_compensate_needs_abort(&args, errors);
     check_exclusive_options(&args, errors);
@@ -47,6 +48,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
         _ => Vec::new(),
     };
     let policy = args.policy();
+    let on_timeout = args.on_timeout();
     let on_unavailable = args.on_unavailable();
     let keys = check_keys(args.keys, item, &args.variables, errors);
     let keys = args.key_list.map(|given| vec![Key::List(given.value)]).or(keys);
@@ -69,6 +71,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
             policy,
             ttl: args.ttl.map(|given| given.value),
             wait: args.wait.map(|given| given.value),
+            on_timeout,
             backoff: args.backoff.map(|given| given.value),
             renew: args.renew.map(|given| given.value),
             max_hold: args.max_hold.map(|given| given.value),
@@ -181,7 +184,7 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
     };
     for name in &args.written {
         let (applies, problem, advice) = match name.to_string().as_str() {
-            "wait" | "backoff" => (
+            "wait" | "on_timeout" | "backoff" => (
                 args.policy().waits(),
                 format!("has no effect with {written}, which never waits"),
                 "write `on_conflict = \"retry\"`",
@@ -202,6 +205,19 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
             let message = format!("`{name}` {problem}: {advice}, or leave `{name}` out");
             errors.at(name.span(), message);
         }
+    }
+}
+
+fn check_on_timeout_needs_limit(args: &Args, errors: &mut Errors) {
+    if args.on_timeout.is_some()
+        && let Some(wait) = &args.wait
+        && matches!(wait.value, Wait::Forever)
+    {
+        errors.at(
+            later(args, ["wait", "on_timeout"]),
+            "`on_timeout` has no effect with `wait = \"forever\"`, which never times out: limit the wait, as in \
+             `wait = \"1s\"`, or leave `on_timeout` out",
+        );
     }
 }
 
@@ -243,7 +259,7 @@ const ONCE_WITH_LIST: &str = "`once` needs a single key, not a list: move `once`
     `#[distributed_lock(key = \"transfer:<request_id>\", on_conflict = \"retry\", once = \"24h\")]`";
 
 /// The pairs of options that cannot be combined, with their error messages.
-const EXCLUSIVE: [([&str; 2], &str); 13] = [
+const EXCLUSIVE: [([&str; 2], &str); 14] = [
     (["once", "keys"], ONCE_WITH_LIST),
     (
         ["on_conflict", "keys"],
@@ -272,6 +288,11 @@ const EXCLUSIVE: [([&str; 2], &str); 13] = [
     (
         ["once", "reentrant"],
         "`once` cannot be combined with `reentrant`, because a nested call would produce a second result to cache for the same key: remove one of the two options",
+    ),
+    (
+        ["once", "on_timeout"],
+        "`once` promises that the body runs only once, but with `on_timeout = \"run\"` a repeat would run it beside \
+         a slow first call: leave `on_timeout` out",
     ),
     (
         ["once", "on_unavailable"],
@@ -314,6 +335,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
             .is_some_and(|given| !matches!(given.value, Permits::Number(1))),
         "reentrant" => args.reentrant.as_ref().is_some_and(|given| given.value),
         "once" => args.once.is_some(),
+        "on_timeout" => args.on_timeout().runs_unlocked(),
         "on_unavailable" => args.on_unavailable().runs_unlocked(),
         _ => false,
     };

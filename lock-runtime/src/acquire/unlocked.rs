@@ -1,4 +1,5 @@
-//! [`Unlocked`]: an attribute with `on_unavailable = "run"` whose server is away.
+//! [`Unlocked`]: an attribute with `on_unavailable = "run"` whose server is away, or one with
+//! `on_timeout = "run"` whose wait has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use crate::context::ManagerContext;
 use crate::context::warnings::FunctionWarning;
 use crate::error::LockError;
 use crate::key::Key;
+use crate::options::ResolvedOptions;
 use crate::telemetry;
 use crate::telemetry::metrics::LockMetrics;
 
@@ -27,6 +29,28 @@ pub(crate) struct Unlocked {
 }
 
 impl Unlocked {
+    /// Lets a call go on that has ended its wait with `error`, if that is a conflict.
+    #[cold]
+    pub(crate) fn after_conflict(
+        acquirer: &Arc<Acquirer>,
+        options: &ResolvedOptions,
+        error: &LockError,
+    ) -> Option<Box<Self>> {
+        let LockError::Conflict { key, waited, .. } = error else {
+            return None;
+        };
+        Some(Box::new(Self {
+            acquirer: Arc::clone(acquirer),
+            key: key.clone(),
+            function: options.site.function,
+            metrics: options.lease.metrics,
+            took: *waited,
+            outage: Duration::ZERO,
+            error: error.clone(),
+            has_started: false,
+        }))
+    }
+
     /// Returns how long the call has waited for an outage of this manager's server.
     pub(crate) fn outage_of(&self, context: &ManagerContext) -> Duration {
         if self.acquirer.context().server == context.server {
@@ -41,10 +65,13 @@ impl Unlocked {
         self.has_started = true;
         let context = self.acquirer.context();
         let now = self.acquirer.clock().now();
-        if context
-            .warnings
-            .admit_for(FunctionWarning::Unlocked, self.function, now)
-        {
+        let admits = |warning| context.warnings.admit_for(warning, self.function, now);
+        // Each cause has its own throttle, so that a slow holder hides no outage.
+        if self.error.is_conflict() {
+            if admits(FunctionWarning::TimedOut) {
+                telemetry::runs_after_timeout(&self.key, context.redact_keys, self.function, self.took, &self.error);
+            }
+        } else if admits(FunctionWarning::Unlocked) {
             telemetry::runs_unlocked(&self.key, context.redact_keys, self.function, &self.error);
         }
     }
@@ -52,7 +79,13 @@ impl Unlocked {
 
 impl Drop for Unlocked {
     fn drop(&mut self) {
-        let outcome = if self.has_started { "unlocked" } else { "unavailable" };
+        let outcome = if self.has_started {
+            "unlocked"
+        } else if self.error.is_conflict() {
+            "conflict"
+        } else {
+            "unavailable"
+        };
         self.metrics.not_acquired(outcome, self.took);
     }
 }

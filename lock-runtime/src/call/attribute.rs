@@ -16,7 +16,7 @@ use crate::lease::handle::LeaseHandle;
 use crate::manager::LockManager;
 #[cfg(feature = "once")]
 use crate::once::record::{CachedValue, ResultSpec};
-use crate::options::{CallOptions, OnConflict};
+use crate::options::CallOptions;
 
 /// The keys, the manager and the options of one attribute. The generated code fills them in.
 pub struct Attribute {
@@ -289,9 +289,9 @@ impl Attribute {
         };
         let manager = self.find_manager(keys.first())?;
         self.options.outage_above = unlocked.iter().map(|above| above.outage_of(&manager.0.context)).sum();
-        let skips = self.options.on_conflict == OnConflict::Skip;
+        let on_conflict = self.options.on_conflict;
         let refused = |error: LockError| {
-            if skips && error.is_conflict() {
+            if on_conflict.skips(&error) {
                 Box::new(NoBody::Skipped)
             } else {
                 error.into()

@@ -2,8 +2,8 @@
 
 use crate::error::LockError;
 
-/// The value that an annotated function with `on_conflict = "skip"` returns when the lock is
-/// already held.
+/// The value that an annotated function with `on_conflict = "skip"` or `on_timeout = "skip"`
+/// returns when another caller holds the lock.
 ///
 /// `()` and `Option<_>` implement it. Implement it for your own type `T` if such a function should
 /// return `Result<T, E>`.
@@ -19,7 +19,7 @@ use crate::error::LockError;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot represent a skipped call",
-    label = "`on_conflict = \"skip\"` needs `Result<(), E>`, `Result<Option<T>, E>`, or `Result<T, E>` where `T: Skipped`",
+    label = "`on_conflict = \"skip\"` or `on_timeout = \"skip\"` needs `Result<(), E>`, `Result<Option<T>, E>`, or `Result<T, E>` where `T: Skipped`",
     note = "write `Result<Option<{Self}>, E>`, or implement `lock_runtime::Skipped` for your type to define what a skipped call returns"
 )]
 pub trait Skipped {

@@ -47,6 +47,7 @@ pub(crate) enum FunctionWarning {
     LongWait,
     LongBody,
     NestedCompensation,
+    TimedOut,
     Unlocked,
     #[cfg(feature = "queue")]
     AllSlotsWait,

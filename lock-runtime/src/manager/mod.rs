@@ -22,7 +22,7 @@ use tokio::runtime::{self, Handle};
 use tokio::task::unconstrained;
 use uuid::Uuid;
 
-use crate::acquire::{Acquirer, Acquisition};
+use crate::acquire::{Acquirer, Acquisition, Unlocked};
 use crate::backend::memory::MemoryBackend;
 use crate::backend::{BackendResult, BoxFuture, ForceRelease};
 use crate::background::clock::{Clock, ClockSource};
@@ -469,8 +469,14 @@ impl ManagerInner {
                 if matches!(error, LockError::ShutDown { .. }) && !options.lease.properties().is_supervised {
                     refusals::record(&self.context);
                 }
-                metrics.finish(Err(error));
                 telemetry::conflict(error, self.context.redact_keys);
+                if on_conflict.runs_unlocked(error)
+                    && let Some(unlocked) = Unlocked::after_conflict(&acquirer, options, error)
+                {
+                    metrics.discard();
+                    return Ok(Acquisition::Unlocked(unlocked));
+                }
+                metrics.finish(Err(error));
             }
         }
         outcome

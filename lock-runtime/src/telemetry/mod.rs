@@ -252,6 +252,16 @@ pub(crate) fn runs_unlocked(key: &Key, redact: bool, function: &str, outage: &Lo
     );
 }
 
+pub(crate) fn runs_after_timeout(key: &Key, redact: bool, function: &str, waited: Duration, conflict: &LockError) {
+    let owner = conflict.holder().map(Holder::owner);
+    let waited_ms = millis(waited);
+    warn!(
+        key = %shown(key, redact), function, owner, waited_ms,
+        "a function runs without its lock, because another caller still held it after `wait` and the function has \
+         `on_timeout = \"run\"`"
+    );
+}
+
 pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str, suppressed: u64) {
     let reason = shown_reason(reason, Some(key), redact);
     warn!(

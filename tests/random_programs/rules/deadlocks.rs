@@ -61,7 +61,7 @@ impl History {
         let mut held = Vec::new();
         let mut wanted = Vec::new();
         for lock in locks.iter().filter(|lock| !self.ancestor_has(call, &lock.key)) {
-            if lock.attribute < acquired && lock.is_exclusive() {
+            if lock.attribute < acquired && lock.is_exclusive() && !self.has_given_up_lock(call, lock) {
                 held.push(lock.key.clone());
             } else if lock.attribute == acquired && lock.has("retry\"") {
                 wanted.push(lock.key.clone());
@@ -84,8 +84,11 @@ impl History {
         let last = locks.last().unwrap().attribute;
         for attribute in 0..last {
             // The log names an attribute's first key.
-            let lock = locks.iter().find(|lock| lock.attribute == attribute).unwrap();
-            if !self.may_reenter(call, lock) && !self.has_logged_grant(call, &lock.key) {
+            if let Some(lock) = locks.iter().find(|lock| lock.attribute == attribute)
+                && !self.may_reenter(call, lock)
+                && !self.has_logged_grant(call, &lock.key)
+                && !self.has_given_up_lock(call, lock)
+            {
                 return attribute;
             }
         }
@@ -93,13 +96,22 @@ impl History {
     }
 
     pub(super) fn has_logged_grant(&self, call: usize, key: &str) -> bool {
-        let grants = self.traces.events(|event| {
+        self.has_logged(call, key, "lock acquired")
+    }
+
+    /// Returns true if the call goes on without `lock`, because its wait has ended.
+    pub(super) fn has_given_up_lock(&self, call: usize, lock: &Lock) -> bool {
+        lock.runs_after_timeout() && self.has_logged(call, &lock.key, "the lock is held by another caller")
+    }
+
+    fn has_logged(&self, call: usize, key: &str, text: &str) -> bool {
+        let events = self.traces.events(|event| {
             let innermost_call = event.spans.iter().rfind(|(name, _)| *name == "call");
-            event.fields.say("lock acquired")
+            event.fields.say(text)
                 && event.fields.get("key") == key
                 && innermost_call.is_some_and(|(_, fields)| fields.get("id") == call.to_string())
         });
-        !grants.is_empty()
+        !events.is_empty()
     }
 
     /// If the log changed, no cycle through an upper lock would be seen any more.
@@ -130,7 +142,9 @@ impl History {
             let is_concurrent = other.has("queue") || other.caller_left.is_none_or(|left| left >= began);
             let closes_cycle =
                 |theirs: &Lock| self.may_hold(id, key, theirs) && self.may_hold(call, &theirs.key, wanted);
-            is_concurrent && other.locks.iter().any(closes_cycle)
+            // The other call may have gone on without its lock since.
+            let wanted_by_other = other.node.function.locks(other.node.keys);
+            is_concurrent && wanted_by_other.iter().any(closes_cycle)
         })
     }
 

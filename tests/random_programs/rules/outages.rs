@@ -15,15 +15,24 @@ impl History {
         was_away: impl Fn(&Lock, Instant) -> bool,
     ) {
         for lock in self.calls[call].locks.clone() {
-            if !lock.has("on_unavailable") || self.has_logged_grant(call, &lock.key) {
+            let is_optional = lock.has("on_unavailable") || lock.runs_after_timeout();
+            if !is_optional || self.has_logged_grant(call, &lock.key) {
                 continue;
             }
             self.note(format!("call {call} goes on without {}", lock.key));
             self.calls[call].locks.retain(|other| other.key != lock.key);
-            self.check(
-                was_away(&lock, self.calls[call].began),
-                "no body runs unlocked unless its server was away",
-            );
+            if self.has_given_up_lock(call, &lock) {
+                self.check(
+                    self.may_time_out(call, &lock),
+                    "a body runs beside a holder only after its wait",
+                );
+                self.call_meets_holder(call, &lock);
+            } else {
+                self.check(
+                    lock.has("on_unavailable") && was_away(&lock, self.calls[call].began),
+                    "no body runs unlocked unless its server was away",
+                );
+            }
             self.check(
                 self.warnings("runs without its lock", &self.calls[call]) > 0,
                 "a run without a lock is a warning",

@@ -68,7 +68,7 @@ impl History {
             (Reply::Compensated, Some(body)) => self.bodies[body].compensation == Compensation::Finished,
             (Reply::Skipped, None) => {
                 let mut locks = self.calls[call].locks.iter();
-                locks.any(|lock| lock.has("skip") && self.has_rival(call, &lock.key))
+                locks.any(|lock| lock.has("skip") && self.may_time_out(call, lock))
             }
             (Reply::Queued(_), None) => true,
             (Reply::Compensated, None) | (Reply::Skipped | Reply::Queued(_), Some(_)) => false,
@@ -102,7 +102,13 @@ impl History {
             Outcome::Deadlock | Outcome::Conflict => {
                 let key = key_of(error);
                 let lock = self.calls[call].lock(key);
-                let reports_conflicts = lock.is_some_and(|lock| !lock.has("skip") && !lock.has("queue"));
+                let reports_conflicts = lock.is_some_and(|lock| {
+                    if lock.has("on_timeout") {
+                        error.is_deadlock()
+                    } else {
+                        !lock.has("skip") && !lock.has("queue")
+                    }
+                });
                 reports_conflicts && self.has_rival(call, key)
             }
             Outcome::Reentered => self.wants_lock_that_it_cannot_reenter(call),
@@ -131,6 +137,11 @@ impl History {
             }
         }
         false
+    }
+
+    /// Returns true if the call's wait for `lock` is over, and another call may hold it.
+    pub(super) fn may_time_out(&self, call: usize, lock: &Lock) -> bool {
+        self.calls[call].began.elapsed() >= lock.wait() && self.has_rival(call, &lock.key)
     }
 
     fn has_rival(&self, call: usize, key: &str) -> bool {

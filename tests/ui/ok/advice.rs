@@ -306,6 +306,37 @@ async fn return_types_report_a_held_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn on_timeout_runs_the_body_beside_a_holder() {
+    #[distributed_lock(key = "prices", on_conflict = "retry", wait = "1s", on_timeout = "run")]
+    async fn fill() -> Result<bool, LockError> {
+        Ok(lock_runtime::current().is_some())
+    }
+    let (locks, _default) = manager();
+    assert!(fill().await.unwrap());
+    let _held = locks.lock("prices").acquire().await.unwrap();
+    assert!(!fill().await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn on_timeout_skips_above_once_and_in_a_function_that_a_job_calls() {
+    #[distributed_lock(key = "sync", on_conflict = "retry", wait = "1s", on_timeout = "skip")]
+    #[distributed_lock(key = "receipt", once = "24h")]
+    async fn sync() -> Result<Option<u8>, LockError> {
+        Ok(Some(1))
+    }
+    #[distributed_lock(key = "syncs", on_conflict = "queue")]
+    async fn sync_later() -> Result<(), LockError> {
+        sync().await.map(|synced| assert_eq!(synced, None))
+    }
+    let (locks, _default) = manager();
+    let held = locks.lock("sync").acquire().await.unwrap();
+    locks.queue().enqueue(sync_later()).await.unwrap();
+    assert_eq!(locks.worker().run_until_idle().await.unwrap().done(), 1);
+    drop(held);
+    assert_eq!(sync().await.unwrap(), Some(1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn compensation_gets_the_parameter() {
     #[distributed_lock(key = "order:<id>", max_hold = "1s", compensate = refund(id))]
     async fn ship(id: u64) -> Result<u64, LockError> {

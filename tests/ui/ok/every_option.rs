@@ -22,6 +22,7 @@ impl AsRef<LockManager> for Locks {
     ttl = "1m 30s",
     on_conflict = "retry",
     wait = "5s",
+    on_timeout = "run",
     backoff = "20ms..500ms",
     renew = "45s",
     max_hold = "1h",

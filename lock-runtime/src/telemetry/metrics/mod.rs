@@ -308,6 +308,8 @@ mod recorded {
                     self.series.acquired.record(at.saturating_sub(self.started));
                     self.discard();
                 }
+                // No policy skips a deadlock.
+                Err(error) if error.is_deadlock() => self.outcome = Some("conflict"),
                 Err(error) if error.is_conflict() => self.outcome = Some(self.conflict_label),
                 Err(_) => self.outcome = Some("unavailable"),
             }

@@ -7,6 +7,7 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
+mod cache;
 mod connect;
 mod contend;
 mod exit;
@@ -22,6 +23,7 @@ fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
+        ["cache", url, folder] => cache::run(url, folder.as_ref()),
         ["connect", ref arguments @ ..] => connect::run(arguments),
         ["contend", ref arguments @ ..] => contend::run(arguments),
         ["cron", url, expression, log] => periodic::cron(url, expression, log),
@@ -40,7 +42,7 @@ fn main() {
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | cron | etcd | exit | fork | fork-twice | kubernetes | lock | mysql | nested | optional | periodic | queue | sqlite, and its arguments"
+            "usage: cache | connect | contend | cron | etcd | exit | fork | fork-twice | kubernetes | lock | mysql | nested | optional | periodic | queue | sqlite, and its arguments"
         ),
     }
 }
