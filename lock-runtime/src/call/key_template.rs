@@ -129,7 +129,7 @@ pub(super) fn template_error(option: &'static str, key: &Key, parameters: &[&str
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock manager",
     label = "`manager` takes an expression that is a `LockManager`, `&LockManager` or `AsRef<LockManager>`",
-    note = "pass the manager itself, as in `manager = self.locks`",
+    note = "if the value is an `Option`, store a plain `LockManager` instead: a service with one node creates `LockManager::in_memory()` once, at startup",
     note = "if the value is a `State<LockManager>` or `Data<LockManager>`, dereference it, as in `manager = *state`",
     note = "to pass your own type, implement `AsRef<lock_runtime::LockManager>` for it"
 )]

@@ -242,6 +242,15 @@ async fn each_form_of_manager_is_used() {
     assert_locks("order", with_data(axum::Extension(Arc::new(locks)))).await;
 }
 
+#[tokio::test]
+async fn service_with_one_node_keeps_a_manager_in_memory() {
+    let configured: Option<LockManager> = std::hint::black_box(None);
+    let locks = configured.unwrap_or_else(LockManager::in_memory);
+    let shop = Shop { locks };
+    let _held = shop.locks.lock("order").acquire().await.unwrap();
+    assert!(shop.ship().await.unwrap_err().is_conflict());
+}
+
 #[derive(Debug, thiserror::Error)]
 enum ShopError {
     #[error("{0}")]
