@@ -251,6 +251,8 @@ pub struct CallOptions {
     on_unavailable: OnUnavailable,
     pub(crate) on_lost: OnLost,
     pub(crate) ttl: Option<Duration>,
+    /// The manager's default ttl is shortened to this.
+    max_default_ttl: Duration,
     pub(crate) wait: Option<Duration>,
     head_start: Duration,
     /// How long the call has waited for the locks of the attributes above this one.
@@ -280,6 +282,7 @@ impl CallOptions {
             on_unavailable: OnUnavailable::Fail,
             on_lost: OnLost::Abort,
             ttl: None,
+            max_default_ttl: Duration::MAX,
             wait: None,
             head_start: Duration::ZERO,
             waited_above: Duration::ZERO,
@@ -350,6 +353,16 @@ impl CallOptions {
     #[cfg(feature = "queue")]
     pub(crate) const fn below_job(mut self) -> Self {
         self.role = Role::LowerLockOfJob;
+        self
+    }
+
+    /// Lets the lock of a killed worker expire with its job lease, so that the job can run again
+    /// then. `renew` and `hold_at_least` were chosen for the default ttl, so they keep it.
+    #[cfg(feature = "queue")]
+    pub(crate) fn with_job_ttl(mut self, job_ttl: Duration) -> Self {
+        if self.renew == Renew::Third && self.hold_at_least.is_none() {
+            self.max_default_ttl = job_ttl;
+        }
         self
     }
 
@@ -632,7 +645,9 @@ impl ResolvedOptions {
             let reason = format!("{max_hold:?} is shorter than any ttl; use at least {MIN_TTL:?}");
             return Err(invalid("max_hold", &reason));
         }
-        let default_ttl = default_ttl.min(options.max_hold.unwrap_or(Duration::MAX));
+        let default_ttl = default_ttl
+            .min(options.max_default_ttl)
+            .min(options.max_hold.unwrap_or(Duration::MAX));
         // Servers count in milliseconds, and the local deadline must not be later than theirs.
         let ttl = whole_millis(options.ttl.unwrap_or(default_ttl));
         check_ttl(ttl).map_err(|reason| invalid("ttl", &reason))?;

@@ -24,11 +24,12 @@ macro_rules! functions {
 }
 
 functions! {
-    // With a delay of an hour, a job is not retried during a test.
-    ship: "order:<order>" (retry_delay = "1h");
-    ship_one_attempt: "order:<order>" (retry_delay = "1h", attempts = 1);
-    ship_short_delay: "order:<order>" (retry_delay = "200ms", attempts = 3);
-    ship_many_attempts: "order:<order>" (retry_delay = "100ms", attempts = 1000);
+    // With a delay of an hour, a job is not retried during a test. With a ttl of its own, its lock
+    // survives a stall of the machine, however short the worker's `job_ttl` is.
+    ship: "order:<order>" (ttl = "30s", retry_delay = "1h");
+    ship_one_attempt: "order:<order>" (ttl = "30s", retry_delay = "1h", attempts = 1);
+    ship_short_delay: "order:<order>" (ttl = "30s", retry_delay = "200ms", attempts = 3);
+    ship_many_attempts: "order:<order>" (ttl = "30s", retry_delay = "100ms", attempts = 1000);
     ship_seven_attempts: "order:<order>" (retry_delay = "1s", attempts = 7);
     ship_no_retry: "order:<order>" (retry_delay = "1ms", attempts = 3, retry_if = |error| !matches!(error, ShopError::Refused(text) if text == "no stock"));
     ship_with_pause: "order:<order>" (hold_at_least = "1s");

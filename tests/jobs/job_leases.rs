@@ -3,9 +3,12 @@
 
 use std::time::Duration;
 
-use lock_runtime::LockManager;
 use lock_runtime::jobs::JobState;
-use lock_tests::{Backend, Fixture, Proxy, TIMEOUT, each_backend, eventually, eventually_blocking, on_each_server};
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::common::{Gate, LONG};
+use lock_tests::{
+    Backend, Fixture, Proxy, TIMEOUT, each_backend, eventually, eventually_blocking, on_each_server, within,
+};
 
 use crate::child::{Child, Servers};
 use crate::support::{Action, Shop, WorkerTask, assert_exclusive, counts, ms, until_done};
@@ -146,4 +149,63 @@ async fn worker_disconnected_before_body_skips_job_finished_elsewhere(backend: B
     late.stop().await;
     assert_eq!(shop.runs("job"), 1);
     assert_exclusive(&shop);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn job_of_dead_worker_runs_again_after_job_ttl(backend: Backend) {
+    #[distributed_lock(key = "upper", on_conflict = "queue")]
+    #[distributed_lock(key = "lower", on_conflict = "retry")]
+    async fn with_default_ttls(#[state] gate: &Gate) -> Result<(), LockError> {
+        gate.pass().await;
+        Ok(())
+    }
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    let connect = |url| LockManager::builder().url(url).default_ttl(LONG).connect();
+    let cut_off = connect(proxy.url()).await.unwrap();
+    let (first_run, second_run) = (Gate::default(), Gate::default());
+    let job_id = cut_off.queue().enqueue(with_default_ttls(&first_run)).await.unwrap();
+    let dead = WorkerTask::start(cut_off.worker().state(first_run.clone()).job_ttl(LEASE));
+    first_run.entered().await;
+    proxy.freeze();
+    dead.abort().await;
+
+    let locks = connect(server.url()).await.unwrap();
+    let worker = WorkerTask::start(locks.worker().state(second_run.clone()));
+    within(LEASE * 4, "the second run", second_run.entered()).await;
+    second_run.open();
+    until_done(&locks, job_id).await;
+    worker.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_ttl_caps_only_default_ttl_of_job() {
+    type Ttls = std::sync::Arc<std::sync::Mutex<Vec<u64>>>;
+    #[distributed_lock(key = "default", on_conflict = "queue")]
+    #[distributed_lock(key = "max_hold", on_conflict = "retry", max_hold = "1h")]
+    #[distributed_lock(key = "ttl", on_conflict = "retry", ttl = "20s")]
+    #[distributed_lock(key = "renew", on_conflict = "retry", renew = "12s")]
+    #[distributed_lock(key = "never", on_conflict = "retry", renew = false)]
+    #[distributed_lock(key = "hold_at_least", on_conflict = "retry", hold_at_least = "1ms")]
+    async fn report_ttls(#[state] ttls: &Ttls) -> Result<(), LockError> {
+        let locks = LockManager::current().unwrap();
+        for key in ["default", "max_hold", "ttl", "renew", "never", "hold_at_least"] {
+            let holder = locks.inspect(key).await?.unwrap();
+            ttls.lock().unwrap().push(holder.remaining().as_secs());
+        }
+        Ok(())
+    }
+    let (locks, ttls) = (LockManager::in_memory(), Ttls::default());
+    let _default = locks.set_default();
+    let take = || std::mem::take(&mut *ttls.lock().unwrap());
+    report_ttls(&ttls).await.unwrap();
+    assert_eq!(take(), [30, 30, 20, 30, 30, 30]);
+    for (job_ttl, expected) in [(LEASE, [3, 3, 20, 30, 30, 30]), (LONG, [30, 30, 20, 30, 30, 30])] {
+        tokio::time::sleep(ms(1_000)).await;
+        locks.queue().enqueue(report_ttls(&ttls)).await.unwrap();
+        let worker = locks.worker().state(Ttls::clone(&ttls)).job_ttl(job_ttl);
+        assert_eq!(worker.run_until_idle().await.unwrap().done(), 1);
+        assert_eq!(take(), expected);
+    }
 }

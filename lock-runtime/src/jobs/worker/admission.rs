@@ -175,7 +175,7 @@ impl Admission {
         for attribute in lower.iter() {
             attribute.check()?;
         }
-        let options = top.options.for_job(self.job.age);
+        let options = top.options.for_job(self.job.age).with_job_ttl(self.lease.ttl());
         let (lock, arrival) = self.acquire_top(top.only_key()?, options).await?;
         let slot_timeout = slot_timeout(&lock.inner().options);
         let mut hold = Hold::from(lock);
@@ -292,7 +292,7 @@ impl Admission {
 
     /// A wait that ends without the lock is no failure of the job, which takes another turn later.
     async fn acquire_lower(&self, attribute: &mut Attribute, hold: &mut Hold) -> Result<(), RunReport> {
-        attribute.options = attribute.options.below_job();
+        attribute.options = attribute.options.below_job().with_job_ttl(self.lease.ttl());
         let keys = Vec::from_iter(attribute.all_keys().cloned());
         let function = attribute.options.site.function;
         let warn = |keys: &[Key]| super::telemetry::lower_lock_busy(&self.manager.0.context, &self.job, keys, function);

@@ -236,6 +236,11 @@ impl JobLease {
         }
     }
 
+    /// Returns the worker's `job_ttl`.
+    pub(super) fn ttl(&self) -> Duration {
+        self.leases.lease
+    }
+
     /// Returns true if the lease is so new that it cannot have expired.
     pub(super) fn is_fresh(&self) -> bool {
         self.leases.client.background.clock.now().since(self.requested) < FRESH_FOR.min(self.leases.lease / 2)

@@ -155,7 +155,13 @@ impl Worker {
     /// Sets the time after which other workers take over the jobs of a worker that was killed. The
     /// default is 30 s, the minimum 500 ms.
     ///
-    /// This does not limit how long a job runs: a live worker keeps extending its job leases.
+    /// Such a job also waits for its old locks to expire. So this time caps the manager's default
+    /// ttl for each of a job's attributes that has none of `ttl`, `renew` and `hold_at_least`. Any
+    /// other attribute keeps its ttl, as does a call in the job's body, and can delay the job by
+    /// that long.
+    ///
+    /// This does not limit how long a job runs: a live worker keeps extending its leases. But a job
+    /// is cancelled and retried if an outage or a pause lets one of its locks expire.
     ///
     /// ```
     /// use std::time::Duration;
