@@ -719,5 +719,13 @@ pub(crate) fn check_ttl(ttl: Duration) -> Result<(), String> {
     }
 }
 
+pub(crate) fn check_retry_delay(delay: Option<Duration>, key: Option<&Key>) -> Result<(), LockError> {
+    if let Some(delay) = delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION) {
+        let reason = format!("must be greater than zero and at most 100 years, but is {delay:?}");
+        return Err(LockError::invalid_option(key, "retry_delay", reason));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests;

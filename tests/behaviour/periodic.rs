@@ -139,6 +139,24 @@ async fn backoff_is_shared_by_all_replicas() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn retry_delay_spaces_attempts_of_all_replicas() {
+    let runs = Count::default();
+    for _ in 0..3 {
+        let runs = runs.clone();
+        let schedule = replica_of("retry-delay").schedule("digest").retry_delay(MINUTE * 25);
+        spawn(schedule.every(DECADES, move |_| {
+            runs.add();
+            async { Err("the last mail has bounced") }
+        }));
+    }
+    sleep(MINUTE * 24).await;
+    assert_eq!(runs.get(), 1);
+    // The attempts start after 0, 25 and 50 minutes.
+    sleep(MINUTE * 36).await;
+    assert_eq!(runs.get(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn backoff_counts_from_end_of_failed_run() {
     let (locks, runs) = (LockManager::in_memory(), Count::default());
     let job = locks.schedule("sweep").every(DECADES, async |_| {
@@ -483,6 +501,8 @@ async fn invalid_period_or_option_fails_before_any_run() {
     let sweep = || locks.schedule("sweep");
     let cases = [
         (sweep().attempts_per_tick(0), MINUTE, "attempts_per_tick"),
+        (sweep().retry_delay(Duration::ZERO), MINUTE, "retry_delay"),
+        (sweep().retry_delay(Duration::MAX), MINUTE, "retry_delay"),
         (sweep(), Duration::ZERO, "period"),
         (sweep(), Duration::from_micros(1_500), "period"),
         (sweep(), Duration::MAX, "period"),

@@ -3,6 +3,19 @@
 use std::iter::successors;
 use std::time::Duration;
 
+/// The cap on the backoff between the attempts of a job or a tick, unless its `retry_delay` is
+/// longer.
+pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Returns `delay * 2^attempts_made`, capped at [`MAX_RETRY_DELAY`] but never less than `delay`.
+/// Adds no jitter.
+pub(crate) fn retry_delay(delay: Duration, attempts_made: u32) -> Duration {
+    let cap = MAX_RETRY_DELAY.max(delay);
+    delay
+        .saturating_mul(1_u32.checked_shl(attempts_made).unwrap_or(u32::MAX))
+        .min(cap)
+}
+
 /// Returns an endless series of delays that double from 50 ms up to 1 s.
 pub(crate) fn doubling_delays() -> impl Iterator<Item = Duration> + Send {
     let next = |delay: &Duration| Some(doubled(*delay, Duration::from_secs(1)));

@@ -20,7 +20,7 @@ use crate::error::LockError;
 use crate::hold::body::Body;
 use crate::job_id::JobId;
 use crate::lease::handle::LeaseHandle;
-use crate::options::MAX_DURATION;
+use crate::options::check_retry_delay;
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
@@ -92,7 +92,7 @@ impl JobCall {
 
     fn capture(&self, arguments: Arguments) -> Result<CapturedCall, LockError> {
         let (top, lower) = self.inner.attributes.split_first().ok_or_else(out_of_order)?;
-        check_retry_delay(top)?;
+        check_retry_delay(top.retry_delay, top.all_keys().next())?;
         // The other options depend on the defaults of the worker's manager.
         lower.iter().try_for_each(Attribute::check_keys)?;
         Ok(CapturedCall {
@@ -169,19 +169,11 @@ impl JobCall {
 /// Tries the lock once, for a call by the application.
 async fn try_top_lock(attributes: &[Attribute]) -> Result<LeaseHandle, LockError> {
     let top = attributes.first().ok_or_else(out_of_order)?;
-    check_retry_delay(top)?;
+    check_retry_delay(top.retry_delay, top.all_keys().next())?;
     let key = top.only_key()?;
     let manager = top.find_manager(&key)?;
     let precondition = no_unfinished_jobs(&manager, key.clone())?;
     manager.acquire_if(key.into(), &top.options, Some(precondition)).await
-}
-
-fn check_retry_delay(top: &Attribute) -> Result<(), LockError> {
-    if let Some(delay) = top.retry_delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION) {
-        let reason = format!("must be greater than zero and at most 100 years, but is {delay:?}");
-        return Err(LockError::invalid_option(top.all_keys().next(), "retry_delay", reason));
-    }
-    Ok(())
 }
 
 /// Lets the generated code use the inner [`Call`].

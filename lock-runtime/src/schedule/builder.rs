@@ -28,6 +28,7 @@ pub struct Schedule {
     pub(super) key: Key,
     pub(super) options: CallOptions,
     pub(super) max_attempts: u32,
+    pub(super) retry_delay: Option<Duration>,
 }
 
 impl LockManager {
@@ -48,6 +49,7 @@ impl LockManager {
             key: key.into(),
             options: CallOptions::for_schedule(Location::caller()),
             max_attempts: u32::MAX,
+            retry_delay: None,
         }
     }
 }
@@ -76,6 +78,25 @@ impl Schedule {
     /// ```
     pub fn attempts_per_tick(mut self, attempts: u32) -> Self {
         self.max_attempts = attempts;
+        self
+    }
+
+    /// Sets the pause between a tick's first failure and its next attempt, on any replica. As for
+    /// jobs, it doubles after each failure until it reaches a minute, and a delay of a minute or
+    /// more does not grow. It has no jitter. It must be above zero, and at most 100 years.
+    /// Default: 1 s, which doubles up to an hour.
+    ///
+    /// After a crash, the pause counts from the start of the run. The next tick does not wait for
+    /// it.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let schedule = locks.schedule("digest").retry_delay(Duration::from_secs(900));
+    /// ```
+    pub fn retry_delay(mut self, delay: Duration) -> Self {
+        self.retry_delay = Some(delay);
         self
     }
 
@@ -110,7 +131,7 @@ impl Schedule {
 
     /// Sets the range of the delay between the attempts to acquire the lock, once a holder that is
     /// not a run has kept it busy for 10 s. Default: 20 ms to 500 ms. It affects neither the wait
-    /// for another replica's run, nor the retries of a failed run.
+    /// for another replica's run, nor the [retries](Self::retry_delay) of a failed run.
     ///
     /// ```
     /// use std::time::Duration;

@@ -25,9 +25,11 @@
 use std::time::Duration;
 
 use super::attempt::{Attempt, AttemptState};
+use crate::background::backoff::retry_delay;
 use crate::duration::millis;
 
-/// The delay after the first attempt of a tick. It doubles with each further one.
+/// The delay after the first attempt of a tick, unless the schedule has a `retry_delay`. It doubles
+/// with each further one.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
 
@@ -45,6 +47,7 @@ pub(super) struct Facts<'a> {
     /// True if a tick that is not after `since_ms` does not run.
     pub(super) waits_for_first_tick: bool,
     pub(super) max_attempts: u32,
+    pub(super) retry_delay: Option<Duration>,
     /// The last tick that has succeeded.
     pub(super) success_ms: Option<u64>,
     pub(super) attempt: &'a Attempt,
@@ -142,8 +145,11 @@ fn backoff_left(facts: Facts<'_>) -> Duration {
     let Some(doublings) = facts.attempt.count.checked_sub(1) else {
         return Duration::ZERO;
     };
-    let backoff = MIN_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings));
-    let retry_ms = facts.attempt_ms + millis(backoff.min(MAX_BACKOFF));
+    let backoff = match facts.retry_delay {
+        Some(delay) => retry_delay(delay, doublings),
+        None => MAX_BACKOFF.min(MIN_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings))),
+    };
+    let retry_ms = facts.attempt_ms + millis(backoff);
     Duration::from_millis(retry_ms.saturating_sub(facts.now_ms))
 }
 
@@ -177,10 +183,11 @@ mod tests {
     fn decisions() {
         let usual = Facts {
             now_ms: NOW, latest_ms: LATEST, next_ms: NEXT, since_ms: DAY, waits_for_first_tick: false, max_attempts: 3,
-            success_ms: None, attempt: &Attempt::default(), attempt_ms: 0,
+            retry_delay: None, success_ms: None, attempt: &Attempt::default(), attempt_ms: 0,
         };
         let succeeded = |tick_ms| Facts { success_ms: Some(tick_ms), ..usual };
         let unlimited = Facts { max_attempts: u32::MAX, ..usual };
+        let delayed = |delay_ms| Facts { retry_delay: Some(ms(delay_ms)), ..unlimited };
         let last_moment = Facts { now_ms: NEXT - 300, ..usual };
         let new_every = Facts { since_ms: NOW, ..usual };
         let known_cron = Facts { waits_for_first_tick: true, ..usual };
@@ -205,6 +212,14 @@ mod tests {
             (usual,               LATEST,   2,  Failed,    2_000, Lock(Retry)),
             (unlimited,           LATEST,   99, Failed,    0,     Sleep(BackingOff, ms(HOUR))),
             (last_moment,         LATEST,   1,  Failed,    0,     Sleep(BackingOff, ms(300))),
+            // A `retry_delay` grows as that of a job does.
+            (delayed(20_000),     LATEST,   1,  Failed,    0,     Sleep(BackingOff, ms(20_000))),
+            (delayed(20_000),     LATEST,   2,  Failed,    0,     Sleep(BackingOff, ms(40_000))),
+            (delayed(20_000),     LATEST,   99, Failed,    0,     Sleep(BackingOff, ms(60_000))),
+            (delayed(2 * HOUR),   LATEST,   2,  Failed,    0,     Sleep(BackingOff, ms(2 * HOUR))),
+            (delayed(2 * HOUR),   LATEST,   1,  Running,   HOUR,  Lock(BackOff(ms(HOUR)))),
+            (delayed(2 * HOUR),   LATEST,   0,  Requested, 0,     Lock(Retry)),
+            (delayed(2 * DAY),    LATEST,   1,  Failed,    0,     Sleep(BackingOff, rest_of_day)),
             // The limit is that of the replica that decides.
             (usual,               LATEST,   3,  Ended,     0,     Sleep(Exhausted, rest_of_day)),
             (usual,               LATEST,   3,  Failed,    HOUR,  Sleep(Exhausted, rest_of_day)),

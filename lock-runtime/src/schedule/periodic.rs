@@ -45,8 +45,9 @@ impl Schedule {
     ///   lease is lost.
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries until the next tick
     ///   is due, or up to [`attempts_per_tick`](Self::attempts_per_tick). The backoff starts at
-    ///   1 s, and doubles up to an hour. The lock is free in between. Failures are logged as
-    ///   warnings, and `distributed-lock schedules` shows the last one, with its causes.
+    ///   1 s, and doubles up to an hour, unless you set [`retry_delay`](Self::retry_delay). The
+    ///   lock is free in between. Failures are logged as warnings, and `distributed-lock schedules`
+    ///   shows the last one, with its causes.
     /// - If a replica crashes after a run but before it has recorded the success, the run is
     ///   repeated.
     /// - During a shutdown, no new run starts. The current run has the grace period to finish.
@@ -63,7 +64,7 @@ impl Schedule {
     /// - [`LockError::InvalidOption`] if this manager already runs a schedule with this key. To
     ///   replace a spawned schedule, abort its task, and await it.
     /// - [`LockError::InvalidOption`] if `period` is zero, over 100 years, or not a whole number of
-    ///   milliseconds, or if `attempts_per_tick` is 0.
+    ///   milliseconds, or if `attempts_per_tick` or `retry_delay` is out of range.
     /// - [`LockError::Unsupported`] with Redlock, which has no single clock, and with a store that
     ///   has no [values](crate::store::LockStore::get).
     /// - Any error of [`acquire`](crate::LockRequest::acquire) that waiting cannot fix.

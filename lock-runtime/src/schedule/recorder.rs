@@ -43,6 +43,7 @@ pub(super) struct Recorder {
     key: Key,
     ticks: Ticks,
     max_attempts: u32,
+    retry_delay: Option<Duration>,
     /// The ttl of the job's lock.
     ttl: Duration,
     started: BootInstant,
@@ -78,6 +79,7 @@ impl Recorder {
         options: &CallOptions,
         ticks: Ticks,
         max_attempts: u32,
+        retry_delay: Option<Duration>,
     ) -> Result<Self, LockError> {
         let context = candidate.context();
         let mut key = candidate.key().clone();
@@ -97,6 +99,7 @@ impl Recorder {
             key,
             ticks,
             max_attempts,
+            retry_delay,
             ttl: options.ttl.unwrap_or(context.default_ttl),
             started: candidate.background.clock.now(),
             started_ms: None,
@@ -155,6 +158,7 @@ impl Recorder {
                 since_ms,
                 waits_for_first_tick: self.ticks.waits_for_first_tick(),
                 max_attempts: self.max_attempts,
+                retry_delay: self.retry_delay,
                 success_ms: self.success_ms(),
                 attempt: &records.attempt,
                 attempt_ms: records.attempt_ms,

@@ -48,7 +48,7 @@ use crate::hold::Hold;
 use crate::hold::body::Body;
 use crate::hold::refusals::may_have_stopped_run;
 use crate::lease::handle::LeaseHandle;
-use crate::options::{CallOptions, Caller, STANDBY_INTERVAL};
+use crate::options::{CallOptions, Caller, STANDBY_INTERVAL, check_retry_delay};
 
 /// The limits of the interval at which a replica polls for the lock, unless it will be told when
 /// the holder is done.
@@ -115,6 +115,7 @@ impl Replica {
             key,
             options,
             max_attempts,
+            retry_delay,
         } = schedule;
         let invalid = |option, reason| LockError::invalid_option(Some(&key), option, reason);
         let ticks = ticks.map_err(|InvalidTicks { option, reason }| invalid(option, reason))?;
@@ -122,9 +123,10 @@ impl Replica {
             let reason = "a job with 0 attempts would never run; use at least 1";
             return Err(invalid("attempts_per_tick", reason.to_owned()));
         }
+        check_retry_delay(retry_delay, Some(&key))?;
         let candidate = Candidate::new(manager, key, &options)?;
         Ok(Self {
-            recorder: Recorder::new(&candidate, &options, ticks, max_attempts)?,
+            recorder: Recorder::new(&candidate, &options, ticks, max_attempts, retry_delay)?,
             candidate,
             options,
             acquiring: Acquiring::AtOnce,

@@ -50,9 +50,8 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::backend::BackendFuture;
+pub(crate) use crate::background::backoff::{MAX_RETRY_DELAY, retry_delay};
 
-/// The cap on the backoff between a job's attempts, unless the job's `retry_delay` is longer.
-pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// If its workers keep dying, a job gets at least this many attempts, even if its `attempts` option
 /// is lower. A worker may have died after [`JobBackend::start`] but before running the body.
 pub(crate) const MIN_ATTEMPTS_AFTER_DEATHS: u32 = 2;
@@ -620,13 +619,4 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// Applies `action` to at most `limit` jobs that died at or before `until` (Unix milliseconds),
     /// earliest first. Returns the number of jobs, which is zero when none are left.
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> BackendFuture<'_, u64>;
-}
-
-/// Returns `delay * 2^attempts_made`, capped at [`MAX_RETRY_DELAY`] but never less than `delay`.
-/// Adds no jitter.
-pub(crate) fn retry_delay(delay: Duration, attempts_made: u32) -> Duration {
-    let cap = MAX_RETRY_DELAY.max(delay);
-    delay
-        .saturating_mul(1_u32.checked_shl(attempts_made).unwrap_or(u32::MAX))
-        .min(cap)
 }
