@@ -17,18 +17,25 @@ pub(crate) struct Calendar {
 impl Calendar {
     /// Parses a cron expression with an optional time zone. The error says how to fix it.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let calendar = Self::parse_stored(text)?;
         let words: Vec<&str> = text.split_whitespace().collect();
-        let (time_zone, fields) = match words.first().and_then(|word| word.strip_prefix(TIME_ZONE_PREFIX)) {
-            Some(name) => (time_zone(name)?, &words[1..]),
-            None => (TimeZone::UTC, &words[..]),
-        };
+        let (_, fields) = split_time_zone(&words);
+        match ambiguity(fields).map(str::to_owned).or_else(|| stray_seconds(&words)) {
+            Some(advice) => Err(format!("{text:?} {advice}")),
+            None => Ok(calendar),
+        }
+    }
+
+    /// Like [`parse`](Self::parse), but also reads an ambiguous expression, which a replica of an
+    /// earlier release may have accepted.
+    pub(super) fn parse_stored(text: &str) -> Result<Self, String> {
+        let words: Vec<&str> = text.split_whitespace().collect();
+        let (zone_name, fields) = split_time_zone(&words);
+        let time_zone = zone_name.map_or(Ok(TimeZone::UTC), time_zone)?;
         if let Some(advice) = foreign_syntax(fields) {
             return Err(format!("{text:?} {advice}"));
         }
         let cron = parse_fields(text, fields)?;
-        if let Some(advice) = ambiguity(fields) {
-            return Err(format!("{text:?} {advice}"));
-        }
         let calendar = Self {
             expression: words.join(" "),
             cron,
@@ -49,6 +56,14 @@ impl Calendar {
         let next = in_ms(self.cron.find_next_occurrence(&now, false).ok()?)?;
         let latest = self.cron.find_previous_occurrence(&now, true).ok().and_then(in_ms);
         Some((latest.unwrap_or(0), next))
+    }
+}
+
+/// Returns the name of the time zone, if `words` begin with one, and the fields.
+fn split_time_zone<'a>(words: &'a [&'a str]) -> (Option<&'a str>, &'a [&'a str]) {
+    match words.first().and_then(|word| word.strip_prefix(TIME_ZONE_PREFIX)) {
+        Some(name) => (Some(name), &words[1..]),
+        None => (None, words),
     }
 }
 
@@ -113,7 +128,6 @@ fn ambiguity(fields: &[&str]) -> Option<&'static str> {
         (day, 31),
         (month, 12),
     ];
-    let is_restricted = |field| !matches!(field, "*" | "?");
     if sizes.into_iter().any(|(field, size)| has_step_over(field, size)) {
         Some("has a step that exceeds the range of its field; use `every(period, job)` instead of `cron`")
     } else if weekday.contains('/') {
@@ -128,6 +142,32 @@ fn ambiguity(fields: &[&str]) -> Option<&'static str> {
     } else {
         None
     }
+}
+
+/// Returns what to write instead, if `words` name certain minutes but leave the seconds open.
+fn stray_seconds(words: &[&str]) -> Option<String> {
+    let (_, fields @ [second, minute, _, _, _, _, ..]) = split_time_zone(words) else {
+        return None;
+    };
+    if is_restricted(second) || !is_restricted(minute) {
+        return None;
+    }
+    let with_second = |new| {
+        let mut words = words.to_vec();
+        let position = words.len() - fields.len();
+        words[position] = new;
+        words.join(" ")
+    };
+    Some(format!(
+        "begins with `{second}` for the seconds, so it would run 60 times in each of its minutes; write `{}` to run \
+         once, or `{}` for every second",
+        with_second("0"),
+        with_second("0-59"),
+    ))
+}
+
+fn is_restricted(field: &str) -> bool {
+    !matches!(field, "*" | "?")
 }
 
 fn has_step_over(field: &str, size: u64) -> bool {
@@ -236,6 +276,32 @@ mod tests {
         ] {
             let found = planned(expression, "2027-01-01T00:00:00Z", 2);
             assert_eq!(found, times, "{dialect}: {expression}");
+        }
+    }
+
+    #[test]
+    fn open_seconds_of_certain_minutes_are_refused_with_texts_that_work() {
+        for (text, period_ms) in [
+            ("* 0,30 * * * * *", 1_800_000),
+            ("* */5 * * * ?", 300_000),
+            ("CRON_TZ=Europe/Berlin  * 0 3 * * *", 86_400_000),
+        ] {
+            let error = Calendar::parse(text).err().expect(text);
+            let [_, once, each_second] = Vec::from_iter(error.split('`').skip(1).step_by(2))[..] else {
+                panic!("{error}");
+            };
+            let period = |calendar: Result<Calendar, String>| {
+                let calendar = calendar.unwrap();
+                let (_, first) = calendar.around(100_000).unwrap();
+                let (_, second) = calendar.around(first).unwrap();
+                second - first
+            };
+            assert_eq!(period(Calendar::parse(once)), period_ms, "{once}");
+            assert_eq!(period(Calendar::parse(each_second)), 1_000, "{each_second}");
+            assert_eq!(period(Calendar::parse_stored(text)), 1_000, "{text}");
+        }
+        for text in ["* * * * * *", "* * 9 * * *", "*/10 30 * * * *", "* 9 * * *"] {
+            assert_eq!(Calendar::parse(text).err(), None);
         }
     }
 

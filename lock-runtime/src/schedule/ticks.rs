@@ -48,7 +48,7 @@ impl Ticks {
     pub(crate) fn parse(definition: &str) -> Option<Self> {
         match definition.parse() {
             Ok(period_ms) => Self::every(Duration::from_millis(period_ms)).ok(),
-            Err(_) => Self::cron(definition).ok(),
+            Err(_) => Some(Self::Cron(Box::new(Calendar::parse_stored(definition).ok()?))),
         }
     }
 
@@ -77,5 +77,17 @@ impl Ticks {
             #[cfg(feature = "cron")]
             Self::Cron(calendar) => calendar.around(now_ms).unwrap_or((0, now_ms + millis(MAX_DURATION))),
         }
+    }
+}
+
+#[cfg(all(test, feature = "__admin"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_expression_is_read_although_a_new_schedule_refuses_it() {
+        let stored = "* 0,30 * * * * *";
+        assert!(Ticks::cron(stored).is_err());
+        assert_eq!(Ticks::parse(stored).unwrap().around(100_000), (59_000, 1_800_000));
     }
 }
