@@ -8,9 +8,11 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use lock_runtime::{Fence, Leadership, Lease, LockError, LockManager};
 use lock_tests::common::{BELOW_DEFAULT_WAIT, LONG, free_soon, held, ms, soon};
+use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, each_backend, spawn, until_renewed, until_waited_for, within};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tracing::Level;
 
 use crate::support::held_blocking;
 
@@ -237,4 +239,37 @@ async fn lead_fails_at_once_on_permanent_errors() {
         .run(locks.election("job").lead(|_| pending::<()>()))
         .await;
     assert!(matches!(inside, Ok(Err(LockError::Reentered { .. }))), "{inside:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_logs_when_it_starts_and_stops_leading() {
+    let (locks, traces) = (LockManager::in_memory(), Traces::of_process());
+    let logged = |key: &str| {
+        let events = traces.events(|event| event.level == Level::INFO && event.fields.get("key") == key);
+        Vec::from_iter(events.iter().map(|event| {
+            let message = event.fields.get("message").replace("this replica has ", "");
+            format!("{message} {}", event.fields.get("outcome")).trim().to_owned()
+        }))
+    };
+    let (started, released, lost) = ("started leading", "stopped leading released", "stopped leading lost");
+
+    // Neither a plain lock nor a standby is logged.
+    let guard = locks.lock("logged campaign").acquire().await.unwrap();
+    let leadership = locks.election("logged campaign").campaign().unwrap();
+    sleep(LONG).await;
+    assert_eq!(logged("logged campaign"), [""; 0]);
+    drop(guard);
+    assert!(leadership.changed().await);
+    assert_eq!(logged("logged campaign"), [started]);
+    leadership.resign().await;
+    assert_eq!(logged("logged campaign"), [started, released]);
+
+    let leading = spawn(locks.election("logged lead").lead(|_| pending::<()>()));
+    sleep(LONG).await;
+    locks.force_release("logged lead").await.unwrap();
+    sleep(LONG).await;
+    assert_eq!(logged("logged lead"), [started, lost, started]);
+    locks.shutdown(LONG).await;
+    leading.await.unwrap().unwrap_err();
+    assert_eq!(logged("logged lead"), [started, lost, started, released]);
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tracing::dispatcher::{self, Dispatch};
 use tracing::field::Empty;
 use tracing::level_filters::LevelFilter;
-use tracing::{Span, debug, info_span, trace, warn};
+use tracing::{Span, debug, info, info_span, trace, warn};
 
 use self::redaction::{ShownKey, shown, shown_error, shown_reason, unless_redacted};
 use crate::duration::millis;
@@ -34,6 +34,8 @@ struct CallerSubscriber {
     span: Span,
     /// True if events show a hash instead of the lock key (`redact_keys`).
     redact: bool,
+    /// True if the lease is that of a leader, whose start and end operators want to see.
+    is_leader: bool,
 }
 
 impl Telemetry {
@@ -47,7 +49,12 @@ impl Telemetry {
     }
 
     fn new(dispatch: Dispatch, span: Span, redact: bool) -> Self {
-        let subscriber = Some(Box::new(CallerSubscriber { dispatch, span, redact }));
+        let subscriber = Some(Box::new(CallerSubscriber {
+            dispatch,
+            span,
+            redact,
+            is_leader: false,
+        }));
         Self { subscriber }
     }
 
@@ -70,7 +77,14 @@ impl Telemetry {
     /// Like [`granted`](Self::granted), without a span. A leadership can last for weeks, and
     /// collectors reject a trace that contains all of its work.
     pub(crate) fn elected(&self, key: &Key, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
-        self.begin_lease(key, fence, waited, |_, _| Span::none())
+        let mut telemetry = self.begin_lease(key, fence, waited, |caller, waited_ms| {
+            info!(key = %caller.shown(key), fence = fence.get(), waited_ms, "this replica has started leading");
+            Span::none()
+        });
+        if let Some(subscriber) = &mut telemetry.subscriber {
+            subscriber.is_leader = true;
+        }
+        telemetry
     }
 
     fn begin_lease(
@@ -113,6 +127,9 @@ impl Telemetry {
             let held_ms = millis(held());
             subscriber.span.record("held_ms", held_ms);
             debug!(key = %subscriber.shown(key), held_ms, "lease ended");
+            if subscriber.is_leader {
+                info!(key = %subscriber.shown(key), held_ms, outcome, "this replica has stopped leading");
+            }
         });
     }
 
@@ -219,6 +236,7 @@ impl Telemetry {
                 dispatch: Dispatch::none(),
                 span: Span::none(),
                 redact: redaction::is_wanted(),
+                is_leader: false,
             }),
         }
     }
