@@ -138,13 +138,17 @@ async fn write_with_stale_fencing_token_is_rejected() -> Result<(), Box<dyn std:
 }
 
 #[distributed_lock(key = "newsletter:<id>", on_conflict = "retry", once = "24h", fingerprint = ())]
-async fn publish(pool: &PgPool, id: &str) -> Result<(), Error> {
+async fn publish(pool: &PgPool, id: &str) -> Result<String, Error> {
     let mut tx = TiedTransaction::begin(pool).await?;
-    let old_key = sqlx::query("INSERT INTO idempotency_keys VALUES ($1) ON CONFLICT DO NOTHING");
-    if old_key.bind(id).execute(&mut *tx).await?.rows_affected() == 1 {
+    let claim = sqlx::query("INSERT INTO idempotency_keys (id) VALUES ($1) ON CONFLICT DO NOTHING");
+    if claim.bind(id).execute(&mut *tx).await?.rows_affected() == 1 {
         store_issue(&mut tx, id).await?;
+        let save = sqlx::query("UPDATE idempotency_keys SET response = $2 WHERE id = $1");
+        save.bind(id).bind("published").execute(&mut *tx).await?;
     }
-    Ok(tx.commit_with(()).await?)
+    let read = sqlx::query_scalar("SELECT response FROM idempotency_keys WHERE id = $1");
+    let response: String = read.bind(id).fetch_one(&mut *tx).await?;
+    Ok(tx.commit_with(response).await?)
 }
 
 async fn store_issue(db: &mut PgConnection, id: &str) -> sqlx::Result<()> {
@@ -158,22 +162,45 @@ async fn store_issue(db: &mut PgConnection, id: &str) -> sqlx::Result<()> {
 #[tokio::test]
 async fn request_that_reaches_an_old_and_a_new_replica_is_handled_once() -> Result<(), Error> {
     let server = PostgresServer::start();
-    server.sql("SET ROLE shop; CREATE TABLE idempotency_keys (id text PRIMARY KEY); CREATE TABLE issues (id text)");
+    server.sql("SET ROLE shop; CREATE TABLE idempotency_keys (id text PRIMARY KEY, response text)");
+    server.sql("SET ROLE shop; CREATE TABLE issues (id text)");
     let pool = PgPool::connect(&server.url()).await?;
     let _guard = LockManager::builder().sqlx_pool(&pool).connect().await?.set_default();
     let old_replica = async |id: &str| {
         let mut tx = pool.begin().await?;
-        let key = sqlx::query("INSERT INTO idempotency_keys VALUES ($1) ON CONFLICT DO NOTHING");
+        let key = sqlx::query("INSERT INTO idempotency_keys VALUES ($1, 'accepted') ON CONFLICT DO NOTHING");
         if key.bind(id).execute(&mut *tx).await?.rows_affected() == 1 {
             store_issue(&mut tx, id).await?;
         }
-        tx.commit().await
+        // This fails if the row has no response.
+        let read = sqlx::query_scalar("SELECT response FROM idempotency_keys WHERE id = $1");
+        let response: String = read.bind(id).fetch_one(&mut *tx).await?;
+        tx.commit().await.map(|()| response)
     };
-    old_replica("a").await?;
-    publish(&pool, "a").await?;
-    publish(&pool, "b").await?;
-    old_replica("b").await?;
+    assert_eq!(old_replica("a").await?, "accepted");
+    assert_eq!(publish(&pool, "a").await?, "accepted");
+    assert_eq!(publish(&pool, "b").await?, "published");
+    assert_eq!(old_replica("b").await?, "published");
     assert_eq!(server.sql("SELECT id FROM issues ORDER BY 1"), "a\nb");
+    Ok(())
+}
+
+#[tokio::test]
+async fn once_replaces_unique_index_on_delayed_jobs() -> Result<(), Error> {
+    const DELAY: std::time::Duration = std::time::Duration::from_secs(3_600);
+    #[distributed_lock(key = "reminder:<id>", on_conflict = "retry", once = DELAY, fingerprint = ())]
+    async fn remind_later(pool: &PgPool, id: i64) -> Result<(), Error> {
+        let mut tx = TiedTransaction::begin(pool).await?;
+        tx.enqueue(send_mail(id)).delay(DELAY).await?;
+        Ok(tx.commit_with(()).await?)
+    }
+    let server = PostgresServer::start();
+    let pool = PgPool::connect(&server.url()).await?;
+    let locks = LockManager::builder().sqlx_pool(&pool).connect().await?;
+    let _guard = locks.set_default();
+    tokio::try_join!(remind_later(&pool, 7), remind_later(&pool, 7), remind_later(&pool, 8))?;
+    remind_later(&pool, 7).await?;
+    assert_eq!(locks.queue().counts().await?.scheduled, 2);
     Ok(())
 }
 

@@ -11,6 +11,7 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS bookings (receipt bigserial, cus
 /// Returns the number of the receipt. `id` is the client's idempotency key.
 #[distributed_lock(
     key = "payment:<customer>:<id>",
+    ttl = "5s",
     on_conflict = "retry",
     once = "24h",
     fingerprint = cents,
