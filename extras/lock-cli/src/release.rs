@@ -57,10 +57,11 @@ fn is_wanted(held: &Held) -> Result<bool, CliError> {
     confirm::require_terminal("release the lock")?;
     let holder = &held.holder;
     let key = holder.key().as_str();
+    let place = format!("in the namespace {:?}", held.namespace);
     if let Some(tie) = admin::open_tie(holder) {
         eprintln!("{}", explain_tie(tie));
         let question =
-            format!("A force-release does not end that transaction, so {key:?} stays held. Continue anyway?");
+            format!("A force-release does not end that transaction, so {key:?} stays held {place}. Continue anyway?");
         return Ok(confirm::ask(&question)?);
     }
     let owner = owner_and_others(holder);
@@ -68,6 +69,6 @@ fn is_wanted(held: &Held) -> Result<bool, CliError> {
         .duration()
         .map(|time| format!(" (acquired {} ago)", duration(time)));
     let since = since.unwrap_or_default();
-    let question = format!("{owner} holds {key:?}{since} and may be writing now. Force-release the lock?");
+    let question = format!("{owner} holds {key:?}{since} {place} and may be writing now. Force-release the lock?");
     Ok(confirm::ask(&question)?)
 }

@@ -353,7 +353,8 @@ async fn release_names_holder_and_asks_for_confirmation() {
     for (answer, code) in [("n", 1), ("y", 0)] {
         let prompt = Prompt::start(&server.url(), "release job");
         assert!(
-            prompt.question.contains("web-1 holds \"job\" (acquired "),
+            prompt.question.contains("web-1 holds \"job\" (acquired ")
+                && prompt.question.contains("in the namespace \"lock:\""),
             "{}",
             prompt.question
         );
