@@ -7,6 +7,9 @@ use lock_runtime::{Holder, WaitingProcess};
 
 use crate::output::age;
 
+/// A lock with waiters counts as stuck after this time.
+const STUCK_AFTER: Duration = Duration::from_secs(5 * 60);
+
 /// Why a lock is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
@@ -63,6 +66,13 @@ impl Status {
             Self::OpenTie => "open_tie",
         }
     }
+}
+
+/// Returns true if calls wait for a lock that has been held for a long time without a known reason.
+pub(crate) fn is_stuck(holder: &Holder) -> bool {
+    let limit = STUCK_AFTER.max(holder.hold_at_least().unwrap_or_default());
+    let is_old = holder.since().is_some_and(|since| age(since) >= limit);
+    is_old && holder.waiters() > 0 && matches!(Status::of(holder), Status::Held | Status::OpenTie)
 }
 
 /// Returns true if `process` is waiting to take over from `holder` as the leader. If `holder` is

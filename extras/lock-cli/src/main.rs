@@ -19,7 +19,6 @@ mod redacted_url;
 mod release;
 mod run;
 mod schedules;
-mod secret;
 mod serve;
 mod server;
 mod show;
@@ -147,7 +146,7 @@ impl OperatorCommand {
     fn works_on_mysql(&self) -> bool {
         matches!(
             self,
-            Self::List { .. } | Self::Show { .. } | Self::Release { .. } | Self::Forget { .. }
+            Self::List { .. } | Self::Show { .. } | Self::Release { .. } | Self::Forget { .. } | Self::Serve { .. }
         )
     }
 }

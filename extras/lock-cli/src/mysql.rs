@@ -29,6 +29,6 @@ pub(crate) async fn builder(_url: &str) -> Result<LockManagerBuilder, CliError> 
 /// Returns the error for a command that needs Redis or PostgreSQL.
 pub(crate) fn unsupported_command() -> CliError {
     let lacking = "the MySQL store lacks this command; use `list`, `show` (also for a schedule), `release`, \
-                   `forget` or `run`";
+                   `forget`, `serve` or `run`";
     CliError::Usage(lacking.to_owned())
 }

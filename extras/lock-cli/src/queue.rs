@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use lock_runtime::jobs::JobState::{Dead, Due, Retrying, Running, Scheduled, Unsupported};
 use lock_runtime::jobs::{Cancellation, Job, JobId, JobState, Queue, QueueCounts};
-use lock_runtime::{Holder, LockError, admin};
+use lock_runtime::{Holder, LockError, LockManager, admin};
 use serde_json::{Value, json};
 
 use crate::backlog::Backlog;
@@ -21,7 +21,7 @@ use crate::{CliError, Exit, QueueChange};
 
 /// The maximum number of unfinished jobs, of scheduled jobs, and of dead letters, listed per
 /// namespace.
-const MAX_LISTED: u32 = 100;
+pub(crate) const MAX_LISTED: u32 = 100;
 /// Jobs have no index by error, and scheduled jobs and dead letters none by key, so a search reads
 /// at most this many jobs of one state.
 pub(crate) const MAX_SEARCHED: u64 = 10_000;
@@ -55,41 +55,21 @@ pub(crate) struct Overview {
 impl Overview {
     pub(crate) async fn read(server: &Server, namespaces: BTreeSet<String>) -> Result<Self, CliError> {
         let mut all = Self::default();
-        let order = |job: &Job| (job.last_error().is_none(), job.enqueued_at(), job.id());
         for name in namespaces {
             let locks = server.in_namespace(&name)?;
-            let (queue, mut jobs) = (locks.queue(), BTreeMap::new());
+            let queue = locks.queue();
             let (counts, now) = admin::counts_and_time(&queue).await?;
             if counts.dead == 0 && counts.scheduled == 0 && count_unfinished(&counts) == 0 {
                 continue;
             }
-            // Only the first job of a key can have begun. Asking the server for that job would make
-            // Redis walk through all jobs of the key.
-            let (mut first_jobs, mut lease_ends) = (BTreeMap::new(), Vec::new());
+            let mut lease_ends = Vec::new();
             let mut held_up = None;
-            for state in [Running, Unsupported, Retrying, Due] {
-                let searched = search(&queue, state, |job| {
-                    if job.attempts_made() > 0 || matches!(job.state(), Running | Unsupported) {
-                        first_jobs.insert(job.key().as_str().to_owned(), FirstJob::new(&job));
-                    }
-                    lease_ends.extend(job.lease_expires_at());
-                    held_up = held_up.take().or_else(|| clock_problem(&job, now));
-                    // A job that has changed its state meanwhile is found twice.
-                    jobs.retain(|(_, _, id), _| *id != job.id());
-                    jobs.insert(order(&job), job);
-                    if jobs.len() > MAX_LISTED as usize {
-                        jobs.pop_last();
-                    }
-                });
-                searched.await?;
-            }
-            // A key that cannot be inspected, such as one with another type, must not hide the
-            // jobs.
-            let holders = join_all(jobs.values().map(async |job| locks.inspect(job.key()).await.ok()?)).await;
-            for (job, holder) in jobs.into_values().zip(holders) {
-                let first = first_jobs.get(job.key().as_str()).copied();
-                all.unfinished.push(Unfinished::new(&name, job, holder.as_ref(), first));
-            }
+            let unfinished = Unfinished::search(&locks, &name, |job| {
+                lease_ends.extend(job.lease_expires_at());
+                held_up = held_up.take().or_else(|| clock_problem(job, now));
+                true
+            });
+            all.unfinished.extend(unfinished.await?);
             let later = queue.list(Scheduled, 0, MAX_LISTED).await?;
             let held_up = held_up.or_else(|| later.iter().find_map(|job| clock_problem(job, now)));
             all.scheduled.extend(later.into_iter().map(|job| (name.clone(), job)));
@@ -113,12 +93,22 @@ impl Overview {
     }
 }
 
-/// Visits the jobs in `state`. Returns false if it has stopped at [`MAX_SEARCHED`].
-pub(crate) async fn search(queue: &Queue, state: JobState, mut visit: impl FnMut(Job)) -> Result<bool, LockError> {
+/// Puts failing jobs first, and then the oldest.
+fn order(job: &Job) -> (bool, SystemTime, JobId) {
+    (job.last_error().is_none(), job.enqueued_at(), job.id())
+}
+
+/// Visits the jobs in `state`. Returns false if it has stopped after `most` of them.
+pub(crate) async fn search(
+    queue: &Queue,
+    state: JobState,
+    most: u64,
+    mut visit: impl FnMut(Job),
+) -> Result<bool, LockError> {
     let mut searched = 0;
     loop {
         let page = queue.list(state, searched, u32::MAX).await?;
-        if page.is_empty() || searched >= MAX_SEARCHED {
+        if page.is_empty() || searched >= most {
             return Ok(page.is_empty());
         }
         searched += page.len() as u64;
@@ -330,7 +320,7 @@ fn purge_question(older_than: Duration) -> String {
     format!("Permanently delete those that died more than {limit} ago?")
 }
 
-fn count_unfinished(counts: &QueueCounts) -> u64 {
+pub(crate) fn count_unfinished(counts: &QueueCounts) -> u64 {
     counts.due + counts.retrying + counts.running + counts.unsupported
 }
 
@@ -388,13 +378,13 @@ fn counts_row((namespace, counts): &(String, QueueCounts)) -> [String; 8] {
 
 /// The job for which all other jobs of its key wait.
 #[derive(Clone, Copy)]
-pub(crate) struct FirstJob {
+struct FirstJob {
     id: JobId,
     is_failing: bool,
 }
 
 impl FirstJob {
-    pub(crate) fn new(job: &Job) -> Self {
+    fn new(job: &Job) -> Self {
         Self {
             id: job.id(),
             is_failing: job.last_error().is_some(),
@@ -412,7 +402,52 @@ pub(crate) struct Unfinished {
 }
 
 impl Unfinished {
-    pub(crate) fn new(namespace: &str, job: Job, holder: Option<&Holder>, first: Option<FirstJob>) -> Self {
+    /// Returns the first [`MAX_LISTED`] of the namespace's jobs that `is_wanted` accepts.
+    pub(crate) async fn search(
+        locks: &LockManager,
+        namespace: &str,
+        mut is_wanted: impl FnMut(&Job) -> bool,
+    ) -> Result<Vec<Self>, LockError> {
+        let queue = locks.queue();
+        let mut jobs = BTreeMap::new();
+        // Only the first job of a key can have begun. Asking the server for that job would make
+        // Redis walk through all jobs of the key.
+        let mut first_jobs = BTreeMap::new();
+        for state in [Running, Unsupported, Retrying, Due] {
+            let searched = search(&queue, state, MAX_SEARCHED, |job| {
+                if !is_wanted(&job) {
+                    return;
+                }
+                if job.attempts_made() > 0 || matches!(job.state(), Running | Unsupported) {
+                    first_jobs.insert(job.key().as_str().to_owned(), FirstJob::new(&job));
+                }
+                // A job that has changed its state meanwhile is found twice.
+                jobs.retain(|(_, _, id), _| *id != job.id());
+                jobs.insert(order(&job), job);
+                if jobs.len() > MAX_LISTED as usize {
+                    jobs.pop_last();
+                }
+            });
+            searched.await?;
+        }
+        // A key that cannot be inspected, such as one with another type, must not hide the jobs.
+        let holders = join_all(jobs.values().map(async |job| locks.inspect(job.key()).await.ok()?)).await;
+        let unfinished = jobs.into_values().zip(holders).map(|(job, holder)| {
+            let first = first_jobs.get(job.key().as_str()).copied();
+            Self::new(namespace, job, holder.as_ref(), first)
+        });
+        Ok(unfinished.collect())
+    }
+
+    /// Takes the jobs of one key, in the order in which they run.
+    pub(crate) fn of_key(namespace: &str, jobs: Vec<Job>, holder: Option<&Holder>) -> Vec<Self> {
+        let first = jobs.first().map(FirstJob::new);
+        jobs.into_iter()
+            .map(|job| Self::new(namespace, job, holder, first))
+            .collect()
+    }
+
+    fn new(namespace: &str, job: Job, holder: Option<&Holder>, first: Option<FirstJob>) -> Self {
         let other = holder.filter(|holder| job.worker() != Some(holder.owner()));
         Self {
             namespace: namespace.to_owned(),

@@ -17,8 +17,8 @@ const PAUSED: &str = "its last tick is in the future, because the server's clock
     `distributed-lock forget` with its key";
 
 pub(crate) struct Scheduled {
-    namespace: String,
-    key: String,
+    pub(crate) namespace: String,
+    pub(crate) key: String,
     schedule: Schedule,
 }
 

@@ -54,6 +54,8 @@ pub(crate) struct Found {
     pub(crate) namespaces: BTreeSet<String>,
     /// The full names of the locks of periodic jobs.
     schedules: BTreeSet<String>,
+    /// About how many of the server's keys the scan has passed. Only Redis has to pass any.
+    pub(crate) scanned: u64,
 }
 
 impl ServerArgs {
@@ -212,6 +214,11 @@ impl Server {
         Namespaces::of(&self.first)?.ok_or_else(|| CliError::Usage(unsupported.to_owned()))
     }
 
+    /// Returns false for a store, which can list the locks of one namespace, and nothing else.
+    pub(crate) fn can_scan(&self) -> bool {
+        self.all().is_ok()
+    }
+
     pub(crate) async fn namespaces(&self) -> Result<BTreeSet<String>, CliError> {
         match &self.named {
             Some(named) => Ok(BTreeSet::from([named.clone()])),
@@ -273,6 +280,7 @@ impl Server {
                 .namespaces
                 .extend(page.namespaces.into_iter().filter(|_| self.named.is_none()));
             found.schedules.extend(page.schedules);
+            found.scanned += page.scanned;
             let was_early = count < FIRST_KEYS;
             count += page.names.len();
             if was_early {
@@ -315,10 +323,14 @@ impl Server {
     /// Returns every lock that `key` could refer to: `key` within each namespace, and `key` as a
     /// full name if it already starts with a namespace.
     pub(crate) async fn candidates(&self, key: &str) -> Result<Vec<Candidate>, CliError> {
-        let used = self.namespaces().await?;
-        let namespaces = self.with_default(&used);
+        self.candidates_in(key, &self.namespaces().await?)
+    }
+
+    /// Like [`candidates`](Self::candidates), if the namespaces in use are known already.
+    pub(crate) fn candidates_in(&self, key: &str, used: &BTreeSet<String>) -> Result<Vec<Candidate>, CliError> {
+        let namespaces = self.with_default(used);
         let with_namespace = namespaces.iter().map(|namespace| [namespace, key].concat());
-        self.resolve(with_namespace.chain([key.to_owned()]).collect(), &namespaces, &used)
+        self.resolve(with_namespace.chain([key.to_owned()]).collect(), &namespaces, used)
     }
 
     /// Adds the default namespace, unless the operator has named one. The scan cannot find a

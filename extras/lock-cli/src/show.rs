@@ -13,8 +13,7 @@ use crate::holders::{Held, TITLES, explain_tie, say_free};
 use crate::job_arguments::JobArguments;
 use crate::output::{Table, date, duration, print_line, printable, timestamp};
 use crate::queue::{
-    self, FirstJob, MAX_SEARCHED, Unfinished, dead_letter_json, print_dead_letters, print_jobs, print_scheduled,
-    scheduled_json,
+    self, MAX_SEARCHED, Unfinished, dead_letter_json, print_dead_letters, print_jobs, print_scheduled, scheduled_json,
 };
 use crate::schedules::Scheduled;
 use crate::server::{Candidate, Server};
@@ -27,7 +26,7 @@ const SCHEDULED_PART: &str = "scheduled jobs";
 const DEAD_LETTERS_PART: &str = "dead letters";
 
 /// Everything that one namespace stores for the key: its holder, cached result, schedule and jobs.
-pub(crate) struct Report {
+struct Report {
     candidate: Candidate,
     held: Option<Held>,
     result: Option<CachedResult>,
@@ -53,7 +52,7 @@ struct FoundJobs {
 impl FoundJobs {
     async fn search(queue: &Queue, state: JobState, key: &str) -> Result<Self, LockError> {
         let mut found = Self::default();
-        let searched = queue::search(queue, state, |job| {
+        let searched = queue::search(queue, state, MAX_SEARCHED, |job| {
             if job.key().as_str() == key {
                 found.count += 1;
                 found.listed.extend((found.count <= JOBS.into()).then_some(job));
@@ -65,7 +64,7 @@ impl FoundJobs {
 }
 
 /// The parts of a report that could not be read, and their errors.
-type Failures = Vec<(&'static str, LockError)>;
+pub(crate) type Failures = Vec<(&'static str, LockError)>;
 
 pub(crate) async fn run(
     server: &Server,
@@ -96,7 +95,7 @@ pub(crate) async fn run(
 }
 
 /// Returns a report for each namespace that knows `key`, and warnings about what may be missing.
-pub(crate) async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec<String>), CliError> {
+async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec<String>), CliError> {
     let (mut reports, mut warnings, mut failures) = (Vec::new(), Vec::new(), Failures::new());
     let candidates = server.candidates(key).await?;
     for candidate in candidates.iter().cloned() {
@@ -125,19 +124,23 @@ pub(crate) async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec
     if let Some(index) = failures.iter().position(is_required).filter(|_| reports.is_empty()) {
         return Err(failures.swap_remove(index).1.into());
     }
-    warnings.extend(failures.into_iter().map(|(part, error)| match error {
-        LockError::Unavailable { reason, .. } => format!("could not read the {part}: {reason}"),
-        error => format!("could not read the {part}: {error}"),
-    }));
+    warnings.extend(as_warnings(failures));
     if reports.iter().all(|report| report.held.is_none()) {
         warnings.extend(encoded_key::hint(&candidates).await);
     }
     Ok((reports, warnings))
 }
 
+pub(crate) fn as_warnings(failures: Failures) -> impl Iterator<Item = String> {
+    failures.into_iter().map(|(part, error)| match error {
+        LockError::Unavailable { reason, .. } => format!("could not read the {part}: {reason}"),
+        error => format!("could not read the {part}: {error}"),
+    })
+}
+
 /// Returns the value in `read`, or an empty value if reading failed. The error is added to
 /// `failures`, unless it only says that the backend does not support this part of the report.
-fn or_empty<T: Default>(read: Result<T, LockError>, part: &'static str, failures: &mut Failures) -> T {
+pub(crate) fn or_empty<T: Default>(read: Result<T, LockError>, part: &'static str, failures: &mut Failures) -> T {
     read.unwrap_or_else(|error| {
         if !matches!(error, LockError::Unsupported { .. }) {
             failures.push((part, error));
@@ -164,11 +167,7 @@ impl Report {
         let schedule = or_empty(schedule, "schedule", &mut failures);
         let (jobs, job_count) = or_empty(jobs, JOBS_PART, &mut failures);
         let holder = held.as_ref().map(|held| &held.holder);
-        let first = jobs.first().map(FirstJob::new);
-        let jobs = jobs
-            .into_iter()
-            .map(|job| Unfinished::new(&candidate.namespace, job, holder, first))
-            .collect();
+        let jobs = Unfinished::of_key(&candidate.namespace, jobs, holder);
         let scheduled_jobs = or_empty(scheduled_jobs, SCHEDULED_PART, &mut failures);
         let dead_letters = or_empty(dead_letters, DEAD_LETTERS_PART, &mut failures);
         let report = Self {
@@ -195,7 +194,7 @@ impl Report {
 
     /// Returns the report as one JSON object. If the lock is held, the object includes all fields
     /// that the `list` command prints.
-    pub(crate) fn json(&self, with_value: bool, arguments: JobArguments) -> String {
+    fn json(&self, with_value: bool, arguments: JobArguments) -> String {
         let Candidate { namespace, key, .. } = &self.candidate;
         let not_held = || json!({"namespace": namespace, "key": key.as_str(), "status": "not_held"});
         let mut fields = self.held.as_ref().map_or_else(not_held, Held::json);
@@ -331,15 +330,20 @@ fn print_result(result: &CachedResult, with_value: bool) -> io::Result<()> {
     })
 }
 
-fn result_json(result: &CachedResult, with_value: bool) -> String {
+/// Describes a cached result without its value.
+pub(crate) fn result_fields(result: &CachedResult) -> Value {
     let (cached_at, expires_at) = result_times(result);
-    let fields = json!({
+    json!({
         "function": result.function,
         "cached_at": cached_at.map(timestamp),
         "expires_at": expires_at.map(timestamp),
         "remaining_seconds": expires_at.map(|_| result.remaining.as_secs()),
         "has_value": result.value.is_ok(),
-    });
+    })
+}
+
+fn result_json(result: &CachedResult, with_value: bool) -> String {
+    let fields = result_fields(result);
     match &result.value {
         _ if !with_value => fields.to_string(),
         // Keep the output on one line. Replacing line breaks is safe, because JSON has them only

@@ -48,15 +48,19 @@ impl Oldest {
         }
     }
 
-    pub(crate) fn visitor(&mut self) -> impl FnMut(Held) -> Result<(), CliError> {
+    fn visitor(&mut self) -> impl FnMut(Held) -> Result<(), CliError> {
         |held| {
-            self.count += 1;
-            self.locks.push(held);
-            // There may be millions of locks.
-            if self.locks.len() > 2 * self.most + 1_000 {
-                self.trim();
-            }
+            self.push(held);
             Ok(())
+        }
+    }
+
+    pub(crate) fn push(&mut self, held: Held) {
+        self.count += 1;
+        self.locks.push(held);
+        // There may be millions of locks.
+        if self.locks.len() > 2 * self.most + 1_000 {
+            self.trim();
         }
     }
 

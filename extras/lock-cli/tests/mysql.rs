@@ -2,13 +2,19 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+#[path = "cli/served.rs"]
+mod served;
+
 use std::process::Command;
 
 use lock_mysql::MySqlStore;
 use lock_runtime::LockManager;
-use lock_tests::TIMEOUT;
 use lock_tests::mysql::MySqlServer;
 use lock_tests::process::{Piped, command};
+use lock_tests::{TIMEOUT, eventually, eventually_blocking, spawn};
+use serde_json::json;
+
+use crate::served::{Served, post_json, snapshot};
 
 fn program(url: &str, arguments: &str) -> Command {
     let mut program = command(env!("CARGO_BIN_EXE_distributed-lock"));
@@ -30,7 +36,7 @@ fn assert_exit(url: &str, arguments: &str, code: i32, text: &str) {
 
 /// One test, because a server is slow to start.
 #[tokio::test(flavor = "multi_thread")]
-async fn run_list_show_release_and_forget_work() {
+async fn run_list_show_release_forget_and_serve_work() {
     let mut server = MySqlServer::start();
     let url = server.url();
 
@@ -55,10 +61,45 @@ async fn run_list_show_release_and_forget_work() {
     assert_exit(&url, "forget import --yes", 0, "deleted");
     assert_exit(&url, "show import", 1, "is not held");
 
+    let served = Served::start(program(&url, "serve --port 0 --allow-changes"));
+    assert_page_finds_and_releases(&served, &locks).await;
+
     assert_exit("mysql://db", "run backup -- true", 2, "names no database");
     server.kill();
     assert_exit(&url, "run backup -- true", 69, "unavailable");
     assert_exit(&url, "list", 3, "unavailable");
+    let status = || post_json(&served, "state", &json!("")).0;
+    eventually_blocking("the page reports the outage", TIMEOUT, || status() == 502);
+    server.restart();
+    eventually_blocking("the page has recovered", TIMEOUT, || status() == 200);
+}
+
+async fn assert_page_finds_and_releases(served: &Served, locks: &LockManager) {
+    let _first = locks.lock("order:1").acquire().await.unwrap();
+    let _second = locks.lock("order:10").acquire().await.unwrap();
+    let state = snapshot(served, "order:1");
+    assert_eq!(state["lock_count"], 3, "with `backup`: {state}");
+    assert_eq!(state["lists_schedules"], false);
+    assert_eq!(state["found"]["warnings"], json!([]));
+    let found = &state["found"]["locks"];
+    assert_eq!(found["count"], 2);
+    assert_eq!(post_json(served, "release", &found["rows"][0]["target"]).0, 204);
+    assert!(locks.inspect("order:1").await.unwrap().is_none());
+    eventually("the search follows", TIMEOUT, async || {
+        snapshot(served, "order:1")["found"]["locks"]["rows"][0]["key"] == "order:10"
+    })
+    .await;
+
+    let schedule = spawn(
+        locks
+            .schedule("report")
+            .every(TIMEOUT * 100, async |_| Err::<(), _>("the disk is full")),
+    );
+    eventually("the whole key finds the schedule", TIMEOUT, async || {
+        snapshot(served, "report")["found"]["schedules"]["rows"][0]["error"] == "the disk is full"
+    })
+    .await;
+    schedule.abort();
 }
 
 #[test]

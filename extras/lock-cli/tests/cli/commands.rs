@@ -73,7 +73,7 @@ fn mysql_url_names_the_missing_feature() {
 
 #[test]
 fn mysql_store_lacks_the_other_commands() {
-    for command in ["watch", "queue", "schedules", "schema", "serve"] {
+    for command in ["watch", "queue", "schedules", "schema"] {
         let refused = run("mysql://db/shop", &[command]);
         assert_eq!(refused.code, 2);
         assert!(refused.errors.contains("store lacks this command"), "{refused:?}");

@@ -18,6 +18,7 @@ mod page;
 #[cfg(target_os = "linux")]
 mod run;
 mod schedules;
+mod served;
 mod shop;
 mod show;
 mod support;

@@ -12,6 +12,8 @@ use lock_tests::{
 };
 use serde_json::{Value, json};
 
+use crate::page::serve_url;
+use crate::served::snapshot;
 use crate::support::{dead_letter, lead, run, tied_transaction, web_1};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -360,6 +362,9 @@ async fn show_finds_old_dead_letter_or_reports_search_limit() {
     add_copies(9_000);
     let output = run(url, &["show", "mail:7"]);
     assert!(output.errors.contains("only the latest 10000"), "{output:?}");
+    // The page searches all of them.
+    let found = &snapshot(&serve_url(url, &[]), "mail:7")["found"];
+    assert_eq!(found["dead_letters"]["rows"][0]["id"], old);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,45 +1,28 @@
 //! `distributed-lock serve`: the page in a real browser, and access control.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+mod outage;
+mod search;
+
 use std::time::Duration;
 
 use fantoccini::{Client, Locator};
 use lock_runtime::{LockManager, LostReason};
 use lock_test_postgres::TestDatabase;
-use lock_tests::process::Piped;
-use lock_tests::{RedisServer, TIMEOUT, eventually, spawn, within};
+use lock_tests::{RedisServer, TIMEOUT, eventually, eventually_blocking, spawn, within};
 use serde_json::Value;
 
 use crate::browser::Browser;
+use crate::served::{Served, http_request, post, send};
 use crate::show::{enqueue, fail_once, remind, scheduled_job};
 use crate::support::{DECADES, dead_letter, failing_schedule, lead, program, run, tied_transaction, web_1};
-
-/// A running `distributed-lock serve`.
-pub(crate) struct Served {
-    pub(crate) url: String,
-    _program: Piped,
-}
-
-impl Served {
-    /// Returns the host with its port, and the path with the secret.
-    fn parts(&self) -> (&str, &str) {
-        let address = self.url.strip_prefix("http://").unwrap();
-        address.split_at(address.find('/').unwrap())
-    }
-}
 
 pub(crate) fn serve(server: &RedisServer, more: &[&str]) -> Served {
     serve_url(&server.url(), more)
 }
 
-fn serve_url(url: &str, more: &[&str]) -> Served {
+pub(crate) fn serve_url(url: &str, more: &[&str]) -> Served {
     let arguments = [&["serve", "--port", "0"], more].concat();
-    let mut program = Piped::spawn(program(url, &arguments));
-    Served {
-        url: program.line(),
-        _program: program,
-    }
+    Served::start(program(url, &arguments))
 }
 
 /// Returns the visible text of the page.
@@ -422,24 +405,11 @@ async fn page_fits_narrow_screen_and_follows_dark_mode() {
     assert_ne!(backgrounds[0], backgrounds[1]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn page_marks_data_stale_during_outage() {
-    let mut server = RedisServer::start();
-    let (served, browser) = (serve(&server, &[]), Browser::start(1000, 800, "light").await);
-    let page = &browser.client;
-    page.goto(&served.url).await.unwrap();
-    until_shown(page, "Held: 0").await;
-    assert!(!text(page).await.contains("This data is stale"));
-    server.kill();
-    until_shown(page, "This data is stale: lock backend unavailable").await;
-    server.restart();
-    until_gone(page, "This data is stale").await;
-}
-
 #[test]
 fn cross_site_requests_are_rejected() {
     let server = RedisServer::start();
     let served = serve(&server, &["--allow-changes"]);
+    assert_eq!(get(&served, "state").0, 200);
     let (own, base) = served.parts();
     let port = own.rsplit(':').next().unwrap().to_owned();
     // With DNS rebinding, another site reaches this port under its own host name.
@@ -498,7 +468,7 @@ async fn every_route_needs_the_secret() {
             ("GET", "", ""),
             ("GET", "state", ""),
             ("GET", "favicon.ico", ""),
-            ("POST", "key", r#""mail:7""#),
+            ("POST", "state", r#""mail:7""#),
             ("POST", "release", "{}"),
             ("POST", "retry", &retry),
         ] {
@@ -532,31 +502,12 @@ async fn page_works_after_reload_and_without_last_slash() {
     until_shown(page, "open the whole address").await;
 }
 
-/// `route` is appended to the printed address.
+/// `route` is appended to the printed address. Waits until the server's first read has ended.
 pub(crate) fn get(served: &Served, route: &str) -> (u16, String) {
-    send(served, &format!("GET {}{route}", served.parts().1), "", "")
-}
-
-fn post(served: &Served, route: &str, headers: &str, body: &str) -> (u16, String) {
-    send(served, &format!("POST {}{route}", served.parts().1), headers, body)
-}
-
-fn send(served: &Served, method_and_path: &str, headers: &str, body: &str) -> (u16, String) {
-    let headers = format!(
-        "host: localhost\r\nconnection: close\r\n{headers}content-length: {}",
-        body.len()
-    );
-    http_request(
-        served,
-        &format!("{method_and_path} HTTP/1.1\r\n{headers}\r\n\r\n{body}"),
-    )
-}
-
-/// Returns the status and the whole response.
-fn http_request(served: &Served, request: &str) -> (u16, String) {
-    let mut connection = TcpStream::connect(served.parts().0).unwrap();
-    connection.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).unwrap();
-    (answer.split(' ').nth(1).unwrap().parse().unwrap(), answer)
+    let mut answer = (0, String::new());
+    eventually_blocking("the first read has ended", TIMEOUT, || {
+        answer = send(served, &format!("GET {}{route}", served.parts().1), "", "");
+        answer.0 != 504
+    });
+    answer
 }

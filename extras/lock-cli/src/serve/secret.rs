@@ -13,10 +13,10 @@ use subtle::ConstantTimeEq;
 
 /// 128 random bits, in hexadecimal.
 #[derive(Clone)]
-pub(crate) struct Secret(String);
+pub(super) struct Secret(String);
 
 impl Secret {
-    pub(crate) fn generate() -> io::Result<Self> {
+    pub(super) fn generate() -> io::Result<Self> {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).map_err(|error| {
             io::Error::other(format!(
@@ -27,7 +27,7 @@ impl Secret {
     }
 
     /// Returns the path of the page.
-    pub(crate) fn path(&self) -> String {
+    pub(super) fn path(&self) -> String {
         format!("/{}/", self.0)
     }
 
@@ -44,7 +44,7 @@ impl Secret {
 }
 
 /// Rejects a request without the secret. Passes any other on, without the secret in its path.
-pub(crate) async fn require(State(secret): State<Secret>, mut request: Request, next: Next) -> Response {
+pub(super) async fn require(State(secret): State<Secret>, mut request: Request, next: Next) -> Response {
     let Some(uri) = secret.strip_from(request.uri()) else {
         let refused = "this address lacks the current secret; open the whole address that `distributed-lock serve` \
             has printed, which changes at each start\n";

@@ -1,0 +1,58 @@
+//! What the page's buttons do. Each request has the `target` of a row.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use lock_runtime::jobs::JobId;
+use lock_runtime::{Key, LockManager, admin};
+use serde_json::Value;
+
+use super::{Refusal, Site, failed};
+
+/// Force-releases a lock, but only if its holder is still the one that the page displayed.
+pub(super) async fn release(State(site): State<Arc<Site>>, Json(target): Json<Value>) -> Result<StatusCode, Refusal> {
+    let locks = manager(&site, &target)?;
+    let key = Key::from(target["key"].as_str().unwrap_or_default());
+    let is_released = match locks.inspect(&key).await.map_err(failed)? {
+        Some(holder) if target["id"] == site.holder_ids.of(&holder) => {
+            admin::force_release(&locks, &holder).await.map_err(failed)?
+        }
+        Some(_) | None => false,
+    };
+    finish(&site, is_released)
+}
+
+pub(super) async fn retry(State(site): State<Arc<Site>>, Json(target): Json<Value>) -> Result<StatusCode, Refusal> {
+    let queue = manager(&site, &target)?.queue();
+    let Ok(job_id) = target["id"].as_str().unwrap_or_default().parse::<JobId>() else {
+        let invalid = "the field `id` is not a valid job ID\n";
+        return Err((StatusCode::BAD_REQUEST, invalid.to_owned()));
+    };
+    let is_retried = queue.retry(job_id).await.map_err(failed)?;
+    if is_retried {
+        admin::announce(&queue, "1 retried").await.map_err(failed)?;
+    }
+    finish(&site, is_retried)
+}
+
+/// Returns the manager for the namespace of `target`, unless the page is read-only.
+fn manager(site: &Site, target: &Value) -> Result<LockManager, Refusal> {
+    if !site.allow_changes {
+        let refused = "this page is read-only; restart `serve` with `--allow-changes`\n";
+        return Err((StatusCode::FORBIDDEN, refused.to_owned()));
+    }
+    let namespace = target["namespace"].as_str().unwrap_or_default();
+    site.server.in_namespace(namespace).map_err(failed)
+}
+
+fn finish(site: &Site, is_changed: bool) -> Result<StatusCode, Refusal> {
+    // If nothing was changed, the snapshot was out of date already.
+    site.cache.expire();
+    if !is_changed {
+        let reason = "nothing was changed, because the page was out of date; check the refreshed list\n";
+        return Err((StatusCode::NOT_FOUND, reason.to_owned()));
+    }
+    Ok(StatusCode::NO_CONTENT)
+}

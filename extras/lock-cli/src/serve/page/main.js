@@ -1,0 +1,124 @@
+
+// Fetches snapshots, says how old the last one is, and sends changes.
+
+// Each request needs the secret, which is the last segment of the page's path.
+const base = location.origin + location.pathname.replace(/\/*$/, "/");
+const POLL_MS = 1000;
+// A snapshot counts as current up to this age.
+const CURRENT_SECONDS = 4;
+// Longer than a double click or a double tap.
+const GESTURE_MS = 1000;
+const NOTICE_MS = 15000;
+// This HTTP status is no failure, because the first read for a search can be slow.
+const STILL_READING = 504;
+
+// The only copy of the server's data. `readAt` and `search` are added here.
+let snapshot = null;
+// Why the last request for a snapshot has failed, if it has.
+let failure = "";
+let search = "";
+let lastRequest = null;
+// The buttons whose change is under way. No row moves meanwhile, so the second half of a double
+// click meets the same button.
+const pressed = new Set();
+let noticeTimer = null;
+
+const sleep = ms => new Promise(wake => setTimeout(wake, ms));
+
+// Returns `{ text }`, or `{ error, status }` with a reason.
+async function post(path, value, timeoutMs) {
+  try {
+    const headers = { "content-type": "application/json" };
+    const signal = AbortSignal.timeout(timeoutMs);
+    const answer = await fetch(base + path, { method: "POST", headers, body: JSON.stringify(value), signal });
+    const text = (await answer.text()).trim();
+    return answer.ok ? { text } : { error: text || `HTTP status ${answer.status}`, status: answer.status };
+  } catch {
+    return { error: "the `distributed-lock serve` process is not responding" };
+  }
+}
+
+async function refresh() {
+  const request = lastRequest = { search };
+  const { text, error, status } = await post("state", search, 10000);
+  if (request !== lastRequest || pressed.size > 0) return;
+  if (!error) {
+    failure = "";
+    const state = JSON.parse(text);
+    // `performance.now()` may stop while the computer sleeps.
+    snapshot = { ...state, search: request.search, readAt: Date.now() - state.age_seconds * 1000 };
+    drawSections();
+  } else if (status !== STILL_READING || !snapshot) {
+    failure = error;
+  }
+  drawAge();
+}
+
+function drawAge() {
+  const age = snapshot ? (Date.now() - snapshot.readAt) / 1000 : 0;
+  const isOld = age > CURRENT_SECONDS;
+  // A large or distant server always gives old data, so age alone does not disable the buttons.
+  const outage = failure || (isOld && age > snapshot.max_age_seconds ? "waiting for the server" : "");
+  let reason = "";
+  if (outage) {
+    reason = `${snapshot ? "This data is stale" : "No data yet"}: ${outage}`;
+  } else if (snapshot?.pause_seconds > 1) {
+    // This stays while the data is new, because a warning that comes and goes would move the rows.
+    reason = `The server has so much data that the page pauses for ${duration(snapshot.pause_seconds)} after each read.`;
+  } else if (isOld) {
+    reason = "The server is slow to respond.";
+  }
+  $("trouble").hidden = !reason;
+  setText("age", reason && snapshot ? `Read ${duration(age)} ago.` : "");
+  setText("reason", reason);
+  document.body.classList.toggle("old", reason !== "");
+  document.body.classList.toggle("stale", !snapshot || outage !== "");
+  for (const part of document.querySelectorAll("button")) part.disabled = outage !== "" || pressed.has(part);
+  // Otherwise a link would scroll its section under the bar.
+  document.documentElement.style.scrollPaddingTop = `${$("bar").offsetHeight + 8}px`;
+}
+
+function notify(message, hasFailed) {
+  setText("notice", message);
+  $("notice").classList.toggle("failed", hasFailed);
+  clearTimeout(noticeTimer);
+  noticeTimer = setTimeout(() => setText("notice", ""), NOTICE_MS);
+}
+
+async function change(part, { path, target, question, message = "" }) {
+  if (question && !confirm(question)) return;
+  pressed.add(part);
+  part.disabled = true;
+  // A question has ended the gesture already.
+  const gesture = sleep(question ? 0 : GESTURE_MS);
+  const { error } = await post(path, target, 30000);
+  notify(error ? `${part.textContent} of ${part.parentElement.firstChild.textContent}: ${error}` : message, Boolean(error));
+  await gesture;
+  pressed.delete(part);
+  await refresh();
+}
+
+// White space is not trimmed, because it can be part of a key.
+function lookUp() {
+  search = $("key").value;
+  drawFound();
+  refresh();
+}
+
+$("lookup").onsubmit = event => {
+  event.preventDefault();
+  lookUp();
+};
+$("key").oninput = () => {
+  if (!$("key").value) lookUp();
+};
+// The age also grows while a request hangs, and while a hidden tab gets no timers.
+setInterval(drawAge, 250);
+document.onvisibilitychange = drawAge;
+
+(async () => {
+  for (;;) {
+    await refresh();
+    await sleep(POLL_MS);
+  }
+})();
