@@ -97,7 +97,7 @@ async fn requests_get_the_same_replies() {
     for line in REQUESTS.lines() {
         let (request, pinned) = line.split_once(" | ").unwrap_or((&line, ""));
         let statement = if request.starts_with('[') {
-            format!("CALL distributed_lock.run('{request}')")
+            format!("CALL distributed_lock.run('{request}', 7)")
         } else {
             request.to_owned()
         };

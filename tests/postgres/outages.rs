@@ -255,7 +255,7 @@ async fn call_does_not_conflict_with_own_request_after_lost_reply() {
     database.sql(
         "CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(INOUT batch text, lock_name text, released uuid, \
          acquirer uuid, acquirer_value text, lease_ms bigint, INOUT statement_id bigint) LANGUAGE plpgsql \
-         AS 'BEGIN CALL distributed_lock.run(batch); END'",
+         AS 'BEGIN CALL distributed_lock.run(batch, statement_id); END'",
     );
     proxy.lose_reply_to("\"acquire\"");
     unavailable(&locks).await;

@@ -155,7 +155,8 @@ async fn each_privilege_is_either_demanded_or_not_needed_for_locks() {
     }
     // The role now has only what was demanded.
     use_lock(&connect(&url).await).await;
-    session(&url, r#"CALL distributed_lock.run('[{"do": "sweep"}]')"#).await;
+    let sweep = r#"CALL distributed_lock.run('[{"do": "sweep", "from": "-infinity"}]', 7)"#;
+    session(&url, sweep).await;
     assert!(demanded.contains(&"UPDATE ON distributed_lock.fence"));
     assert!(demanded.contains(&"SELECT ON pg_locks"));
     assert!(

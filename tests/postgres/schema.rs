@@ -85,11 +85,29 @@ async fn newer_schema_is_used_if_compatible_and_never_downgraded() {
 async fn schema_without_migration_is_refused() {
     let database = TestDatabase::new();
     session(&database.url(), SCHEMA).await;
-    database.sql("SET search_path = distributed_lock; ALTER TABLE version DROP CONSTRAINT is_upgradable; UPDATE version SET version = 7, oldest_client = 2");
+    database.sql("UPDATE distributed_lock.version SET version = 1, oldest_client = 1");
     let error = LockManager::connect(database.url()).await.unwrap_err();
-    assert_eq!(database.sql("SELECT version FROM distributed_lock.version"), "7");
+    assert_eq!(database.sql("SELECT version FROM distributed_lock.version"), "1");
     session(&database.url(), &printed(&error, "DROP SCHEMA ")).await;
     drop(hold(&connect(&database.url()).await, "a").await);
+}
+
+#[tokio::test]
+async fn upgrade_removes_only_what_served_older_clients() {
+    let database = TestDatabase::new();
+    session(&database.url(), SCHEMA).await;
+    database.sql(
+        "SET search_path = distributed_lock; UPDATE version SET version = 16, oldest_client = 11;
+        CREATE PROCEDURE run(INOUT batch text) LANGUAGE plpgsql AS 'BEGIN END';
+        CREATE FUNCTION added_by_operator() RETURNS integer RETURN 7;
+        INSERT INTO expiring_value VALUES ('idle lock:', 'old', '', 'infinity'),
+            ('idle lock:', 'new', '500', 'infinity'), ('job retry', 'other', '', 'infinity')",
+    );
+    connect(&database.url()).await;
+    let query = |query| database.sql(&format!("SET search_path = distributed_lock; {query}"));
+    assert_eq!(query("SELECT oldest_client FROM version"), "37");
+    assert_eq!(query("SELECT to_regprocedure('run(text)'), added_by_operator()"), "|7");
+    assert_eq!(query("SELECT key FROM expiring_value ORDER BY key"), "new\nother");
 }
 
 #[tokio::test]
@@ -117,7 +135,7 @@ async fn name_that_is_too_long_for_notification_fails_no_batch() {
     let request = format!(
         r#"{{"do":"write_record","names":["{name}"],"kind":"attempt","number":1,"text":"","retention_ms":1000,"ends_run":true}}"#
     );
-    let batch = format!("CALL distributed_lock.run('[{request}]')");
+    let batch = format!("CALL distributed_lock.run('[{request}]', 7)");
     client.batch_execute(&batch).await.unwrap();
 }
 

@@ -89,6 +89,7 @@ async fn expect_three_workers_woken(fixture: &StoreFixture, change: impl Future)
     for _ in 0..3 {
         let poll = LeaseJobsRequest {
             idle_for: Some(LONG),
+            watch_interval: Some(LONG),
             ..request(1, LONG)
         };
         let own = fixture.subscribe(&fixture.store.channel_of(poll.worker_id)).await;
