@@ -10,6 +10,7 @@
 
 mod postgres;
 mod redis;
+mod requests;
 mod sample;
 mod shop;
 mod store;

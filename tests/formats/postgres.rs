@@ -14,7 +14,7 @@ use crate::{shop, workshop};
 
 const ROWS: Sample = Sample(include_str!("samples/postgres.txt"));
 const WORKER: Sample = Sample(include_str!("samples/postgres_worker.txt"));
-const REQUESTS: Sample = Sample(include_str!("samples/postgres_requests.txt"));
+pub(crate) const REQUESTS: Sample = Sample(include_str!("samples/postgres_requests.txt"));
 const MESSAGES: Sample = Sample(include_str!("samples/postgres_messages.txt"));
 
 fn sql(fixture: &Fixture, statements: &str) -> String {
