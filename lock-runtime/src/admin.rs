@@ -77,8 +77,8 @@ impl Namespaces {
     }
 }
 
-fn unavailable(BackendError { reason, source, .. }: BackendError) -> LockError {
-    LockError::backend(None, reason, source)
+fn unavailable(failure: BackendError) -> LockError {
+    failure.into_unavailable(None)
 }
 
 /// Returns the transaction that keeps the lock held after its lease has ended, if there is one.

@@ -26,6 +26,7 @@ impl LockError {
     /// | [`is_conflict`](Self::is_conflict) | 409 | `ABORTED` | 1 s |
     /// | the same for a call with `permits` | 429 | `RESOURCE_EXHAUSTED` | 1 s |
     /// | [`is_unavailable`](Self::is_unavailable), `QueueFull` | 503 | `UNAVAILABLE` | 1 s |
+    /// | the same if a retry cannot mend it, as for a missing permission | 500 | `INTERNAL` | none |
     /// | [`InvalidKey`](Self::InvalidKey) | 400 | `INVALID_ARGUMENT` | none |
     /// | `ResultMismatch` | 422 | `INVALID_ARGUMENT` | none |
     /// | [`is_lost`](Self::is_lost), and all others | 500 | `INTERNAL` | none |
@@ -67,6 +68,7 @@ impl LockError {
         match self {
             Self::Conflict { cause, .. } if cause.0.wanted_permit => Kind::NoPermit,
             Self::Conflict { .. } => Kind::Conflict,
+            Self::Unavailable { is_permanent, .. } if is_permanent.0 => Kind::Internal,
             Self::Unavailable { .. } | Self::ShutDown { .. } => Kind::Unavailable,
             #[cfg(feature = "queue")]
             Self::QueueFull { .. } => Kind::Unavailable,

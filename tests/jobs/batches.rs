@@ -84,6 +84,12 @@ async fn wrong_call_in_a_later_batch_or_an_empty_list_sends_nothing() {
     let calls = (0..=1_000).map(|order| ship(&shop, order, name(order), Action::Succeed));
     let error = queue.enqueue_all(calls).await.unwrap_err();
     assert!(matches!(error, LockError::JobTooLarge { .. }), "{error}");
+    let wrapped = orders(&shop, 1).map(async |call| {
+        tokio::task::yield_now().await;
+        call.await
+    });
+    let misuse = queue.enqueue_all(wrapped).await.unwrap_err().to_string();
+    assert!(misuse.starts_with("invalid call to `enqueue_all`: "), "{misuse}");
     assert_eq!(queue.enqueue_all(orders(&shop, 0)).await.unwrap(), []);
     assert_eq!(fixture.proxies()[0].requests_with("{queue:"), 0);
 }

@@ -3,7 +3,7 @@
 use lock_runtime::jobs::{JobOutcome, PreparedJob};
 use lock_runtime::postgres::SCHEMA;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::PostgresServer;
+use lock_test_postgres::{PostgresServer, TestDatabase};
 use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, eventually, poll_until, until_renewed, within};
 use tokio_postgres::types::Type;
@@ -194,4 +194,21 @@ async fn row_level_security_without_policy_for_role_is_named() {
     }
     use_lock(&connect(&url).await).await;
     running.queue().counts().await.unwrap();
+}
+
+#[tokio::test]
+async fn permission_that_running_manager_loses_is_no_reason_to_retry() {
+    let database = TestDatabase::new();
+    let locks = connect(&database.url()).await;
+    let guard = hold(&locks, "a").await;
+    database.sql("REVOKE ALL ON distributed_lock.holder FROM shop");
+    let errors = [
+        locks.lock("b").acquire().await.unwrap_err(),
+        locks.inspect("a").await.unwrap_err(),
+        guard.extend().await.unwrap_err(),
+    ];
+    for error in errors {
+        assert!(error.is_unavailable(), "{error:?}");
+        assert_eq!((error.http_status(), error.retry_after()), (500, None), "{error:?}");
+    }
 }

@@ -28,7 +28,12 @@ async fn limited_role_works_after_documented_grants() {
         assert!(format!("{error:?}").len() < 500, "{error:?}");
         server.sql(SCHEMA);
         let locks = LockManager::connect_lazy(&url).unwrap();
-        assert_says(&locks.lock("a").acquire().await.unwrap_err(), "GRANT");
+        let denied = locks.lock("a").acquire().await.unwrap_err();
+        assert_says(&denied, "GRANT");
+        for error in [error, denied] {
+            assert!(error.is_unavailable(), "{error:?}");
+            assert_eq!((error.http_status(), error.retry_after()), (500, None), "{error:?}");
+        }
         server.sql(&grants_from_guide());
         let guard = hold(&locks, "a").await;
         tie(&session(&url, "").await, guard.lease()).await.unwrap();

@@ -116,8 +116,13 @@ impl BackendError {
                 let (option, backends) = method.feature_and_stores();
                 LockError::unsupported(key.as_ref(), option, backends)
             }
-            (_, key) => LockError::backend(key, self.reason, self.source),
+            (_, key) => self.into_unavailable(key),
         }
+    }
+
+    pub(crate) fn into_unavailable(self, key: Option<Key>) -> LockError {
+        let error = LockError::backend(key, self.reason, self.source);
+        if self.kind.is_final() { error.permanent() } else { error }
     }
 }
 

@@ -82,6 +82,8 @@ pub enum LockError {
         #[cfg(feature = "queue")]
         #[doc(hidden)]
         list: Private<Option<Arc<ListProgress>>>,
+        #[doc(hidden)]
+        is_permanent: Private<bool>,
     },
     /// The lease was lost before the body finished. The body was dropped or, if it finished after
     /// the loss, its result was discarded. The exception is a body that ends with a successful
@@ -427,7 +429,9 @@ fn invalid_url(part: &str) -> String {
 fn invalid_option(option: &str) -> String {
     match option {
         "tie" => "cannot tie the transaction".to_owned(),
-        "commit_with" | "with_result" | "enqueue" | "PreparedJob::new" => format!("invalid call to `{option}`"),
+        "commit_with" | "with_result" | "enqueue" | "enqueue_all" | "PreparedJob::new" => {
+            format!("invalid call to `{option}`")
+        }
         _ => format!("invalid lock option `{option}`"),
     }
 }
@@ -537,7 +541,16 @@ impl LockError {
             source,
             #[cfg(feature = "queue")]
             list: Private(None),
+            is_permanent: Private(false),
         }
+    }
+
+    /// Marks an [`Unavailable`](Self::Unavailable) as one that a retry cannot mend.
+    pub(crate) fn permanent(mut self) -> Self {
+        if let Self::Unavailable { is_permanent, .. } = &mut self {
+            is_permanent.0 = true;
+        }
+        self
     }
 
     pub(crate) fn unsupported(key: Option<&Key>, option: &'static str, backends: &'static str) -> Self {

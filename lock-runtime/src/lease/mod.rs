@@ -24,6 +24,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, select_all};
 use tokio::task::unconstrained;
 
+use crate::backend::BackendError;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::{Key, Keys};
@@ -395,13 +396,13 @@ impl Lease {
             // The lease owns the sender, so the channel stays open.
             drop(unconstrained(replies.changed()).await);
             self.check()?;
-            let failure = replies.borrow().clone();
+            let failure = replies.borrow().as_ref().map(BackendError::without_source);
             match failure {
                 // Check the deadline, because the reply may belong to a renewal sent before this
                 // call.
                 None if self.inner().deadline() >= deadline(asked, self.inner().options.ttl) => return Ok(()),
-                Some(reason) if now().since(asked) >= EXTEND_TIMEOUT => {
-                    return Err(LockError::backend(Some(self.key().clone()), reason, None));
+                Some(failure) if now().since(asked) >= EXTEND_TIMEOUT => {
+                    return Err(failure.into_unavailable(Some(self.key().clone())));
                 }
                 _ => {}
             }

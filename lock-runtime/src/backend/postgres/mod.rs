@@ -374,7 +374,7 @@ impl Backend for PostgresBackend {
                 .await
                 .map_err(|failure| match error::wrong_part(&failure) {
                     Some(part) => invalid(part.name(), failure.reason),
-                    None => LockError::backend(None, failure.reason, failure.source),
+                    None => failure.into_unavailable(None),
                 })
         })
     }

@@ -29,7 +29,7 @@ use self::lifecycle::{Event, Lifecycle, Loss, Phase};
 pub(crate) use self::new_lease::{HandOffBudget, NewLease, deadline, next_renewal};
 use self::renewals::Renewal;
 pub(crate) use self::snapshot::{Snapshot, Stop, Validity};
-use crate::backend::{AfterRelease, Claim};
+use crate::backend::{AfterRelease, BackendError, Claim};
 use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::runtime::{Alarm, BackgroundRuntime};
 use crate::background::timer::{Timer, TimerKey};
@@ -91,7 +91,7 @@ pub(crate) struct LeaseInner {
 struct Signals {
     ended: Notify,
     /// Updated after each renewal, and when the lease ends. Holds the error if the renewal failed.
-    renewals: watch::Sender<Option<String>>,
+    renewals: watch::Sender<Option<BackendError>>,
 }
 
 struct State {

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::lifecycle::{Event, Loss};
 use super::{LeaseInner, State, deadline, next_renewal};
-use crate::backend::{BackendErrorKind, BackendResult, Renewed};
+use crate::backend::{BackendError, BackendErrorKind, BackendResult, Renewed};
 use crate::background::clock::BootInstant;
 use crate::context::outage::log::{FailingOperation, FailureGuard};
 use crate::error::LostReason;
@@ -51,9 +51,7 @@ enum Applied {
     Extended {
         margin: Duration,
     },
-    Failed {
-        reason: String,
-    },
+    Failed(BackendError),
     Nothing,
 }
 
@@ -121,7 +119,7 @@ impl LeaseInner {
 
     /// Makes a renewal due at `now`, even if renewal is turned off. Returns a receiver for
     /// `Signals::renewals`.
-    pub(crate) fn request_renewal(&self, now: BootInstant) -> watch::Receiver<Option<String>> {
+    pub(crate) fn request_renewal(&self, now: BootInstant) -> watch::Receiver<Option<BackendError>> {
         let replies = self.signals().renewals.subscribe();
         self.state.lock().renewal.plan(now);
         if let Some((timer, key)) = self.timer.get()
@@ -149,12 +147,12 @@ impl LeaseInner {
                 self.metrics.renewed(margin);
                 self.telemetry.renewed(self.key(), self.fence);
             }
-            Applied::Failed { reason } => self.announce_renewal(Some(reason)),
+            Applied::Failed(failure) => self.announce_renewal(Some(failure)),
             Applied::Nothing => {}
         }
     }
 
-    fn announce_renewal(&self, failure: Option<String>) {
+    fn announce_renewal(&self, failure: Option<BackendError>) {
         if let Some(signals) = self.signals.get() {
             signals.renewals.send_replace(failure);
         }
@@ -195,7 +193,7 @@ impl LeaseInner {
                 if state.failing.is_none() {
                     state.failing = Some(Box::new(FailureGuard::new(&self.context, FailingOperation::Lease)));
                 }
-                return Applied::Failed { reason: failure.reason };
+                return Applied::Failed(failure);
             }
         };
         state.lifecycle.apply(Event::Lose(Loss { reason, key_index }));
