@@ -14,4 +14,5 @@ mod requests;
 mod sample;
 mod shop;
 mod store;
+mod stored;
 mod workshop;

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use tokio_postgres::{AsyncMessage, Client, NoTls, SimpleQueryMessage};
 
 use crate::sample::{LATER_FIELDS, Sample, fill, fits};
-use crate::{shop, workshop};
+use crate::{shop, stored, workshop};
 
 const ROWS: Sample = Sample(include_str!("samples/postgres.txt"));
 const WORKER: Sample = Sample(include_str!("samples/postgres_worker.txt"));
@@ -33,9 +33,13 @@ fn dump(fixture: &Fixture) -> Vec<String> {
         .collect()
 }
 
+/// Stores the rows before any manager connects, so that they go through an upgrade if there is one.
 async fn restore(sample: &Sample) -> Fixture {
-    let fixture = Fixture::postgres().await;
-    let mut statements = vec!["DELETE FROM namespace".to_owned()];
+    let mut statements = vec![
+        "SET ROLE shop".to_owned(),
+        stored::schema(),
+        "SET search_path = distributed_lock".to_owned(),
+    ];
     statements.extend(sample.items().map(|item| {
         let (table, row) = (&item[0], &item[1]);
         // A later version's columns get their defaults.
@@ -43,8 +47,9 @@ async fn restore(sample: &Sample) -> Fixture {
         let columns = fields.keys().cloned().collect::<Vec<_>>().join(", ");
         format!("INSERT INTO {table} ({columns}) SELECT {columns} FROM json_populate_record(NULL::{table}, '{row}')")
     }));
-    sql(&fixture, &statements.join(";"));
-    fixture
+    let database = TestDatabase::new();
+    database.sql(&statements.join(";"));
+    Fixture::on_database("postgres", database).await
 }
 
 /// Opens a session that passes for the listener of the samples' waiters.
@@ -127,7 +132,8 @@ async fn rows_are_reproduced() {
 
 #[tokio::test]
 async fn rows_are_read() {
-    shop::read_all(restore(&ROWS).await.manager()).await;
+    let fixture = restore(&stored::sample("postgres.txt")).await;
+    shop::read_all(fixture.manager()).await;
 }
 
 /// Returns statements that add fields to each stored text, as a later version might.
@@ -190,7 +196,8 @@ async fn rows_of_a_worker_are_reproduced() {
 
 #[tokio::test]
 async fn rows_of_a_worker_are_read() {
-    workshop::read(&restore(&WORKER).await).await;
+    let fixture = restore(&stored::sample("postgres_worker.txt")).await;
+    workshop::read(&fixture).await;
 }
 
 #[tokio::test]

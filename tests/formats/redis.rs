@@ -8,7 +8,7 @@ use lock_tests::{Fixture, RedisServer, RedlockGroup};
 use redis::{Client, Commands, Connection};
 
 use crate::sample::{LATER_FIELDS, Sample, fill, grown};
-use crate::{shop, workshop};
+use crate::{shop, stored, workshop};
 
 const KEYS: Sample = Sample(include_str!("samples/redis.txt"));
 const WORKER: Sample = Sample(include_str!("samples/redis_worker.txt"));
@@ -78,7 +78,7 @@ async fn keys_are_reproduced() {
 #[tokio::test]
 async fn keys_are_read() {
     let fixture = Fixture::redis().await;
-    restore(fixture.server().unwrap(), KEYS.items());
+    restore(fixture.server().unwrap(), stored::sample("redis.txt").items());
     shop::read_all(fixture.manager()).await;
 }
 
@@ -167,7 +167,7 @@ async fn keys_of_a_worker_are_reproduced() {
 #[tokio::test]
 async fn keys_of_a_worker_are_read() {
     let fixture = Fixture::redis().await;
-    restore(fixture.server().unwrap(), WORKER.items());
+    restore(fixture.server().unwrap(), stored::sample("redis_worker.txt").items());
     workshop::read(&fixture).await;
 }
 
@@ -184,7 +184,7 @@ async fn keys_of_redlock_are_reproduced() {
 async fn keys_of_redlock_are_read() {
     let group = RedlockGroup::start(3);
     for server in &group.members {
-        restore(server, REDLOCK.items());
+        restore(server, stored::sample("redlock.txt").items());
         // With the sample's run id, the server would count as restarted, and not vote.
         let info = server.cli(&["INFO", "server"]);
         let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use tempfile::NamedTempFile;
 
 use crate::sample::{Sample, grown};
-use crate::shop;
+use crate::{shop, stored};
 
 const ITEMS: Sample = Sample(include_str!("samples/store.txt"));
 
@@ -39,7 +39,7 @@ async fn items_are_read() {
     for version in [str::to_owned, grown] {
         let file = NamedTempFile::new().unwrap();
         let (locks, database) = connect(file.path()).await;
-        for item in ITEMS.items() {
+        for item in stored::sample("store.txt").items() {
             let insert = match &*item[0] {
                 "lock" => "INSERT INTO locks VALUES (NULL, ?, ?, 4e9)",
                 _ => "INSERT INTO lock_values VALUES (?, ?, 4e9)",

@@ -171,7 +171,8 @@ impl Fixture {
         }
     }
 
-    async fn on_database(name: &'static str, database: TestDatabase) -> Fixture {
+    /// A fixture on a database that may already have a schema and rows.
+    pub async fn on_database(name: &'static str, database: TestDatabase) -> Fixture {
         Fixture::new(name, database.url(), Servers::Postgres(database)).await
     }
 

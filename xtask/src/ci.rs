@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
 use crate::{
-    bench, changes, dependencies, etcd, fault_runs, install_lines, integrations, kubernetes, lua, mysql, packages,
-    readme, release, safeguards, servers, test,
+    bench, changes, compatibility, dependencies, etcd, fault_runs, install_lines, integrations, kubernetes, lua, mysql,
+    packages, readme, release, safeguards, servers, test,
 };
 
 /// The minimum supported Rust version.
@@ -72,6 +72,7 @@ const EACH_NIGHT: &[Step] = &[
     ("smallest ACL", test::with_smallest_acl),
     ("server valkey-9.1", |shell| test::run_on(shell, "valkey-9.1")),
     ("server redis-8.8", |shell| test::run_on(shell, "redis-8.8")),
+    ("server redis-6.0", |shell| test::run_on(shell, "redis-6.0")),
     ("server postgres-14", |shell| test::run_on(shell, "postgres-14")),
     ("server postgres-18", |shell| test::run_on(shell, "postgres-18")),
     ("aws-lc", test::with_aws_lc),
@@ -85,6 +86,8 @@ const EACH_NIGHT: &[Step] = &[
     ("oldest toolchain", oldest_toolchain),
     ("bench", bench::check),
     ("readme", readme::check),
+    ("stored data", compatibility::stored_data),
+    ("public API", compatibility::public_api),
     ("publish", release::dry_run),
     ("docs.rs", release::docs_rs),
     ("safeguards", |shell| safeguards::run(shell, None)),

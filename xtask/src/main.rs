@@ -6,6 +6,7 @@ mod binary_size;
 mod build_cost;
 mod changes;
 mod ci;
+mod compatibility;
 mod dependencies;
 mod etcd;
 mod fault_runs;

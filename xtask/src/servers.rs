@@ -44,8 +44,16 @@ enum Source {
     Debian(&'static [&'static str], &'static str),
 }
 
+/// The tests that need Redis 7.0.
+const BEFORE_REDIS_7: &[&str] = &[
+    // An older server does not check the number of replicas before a script's writes.
+    "rejected_requests::master_with_too_few_replicas",
+    // It rarely replies while it loads data, and has no setting to change that.
+    "rejected_requests::server_loading_data",
+];
+
 /// Each server's name, its source, and the tests to skip on it.
-const SERVERS: [(&str, Source, &[&str]); 10] = [
+const SERVERS: [(&str, Source, &[&str]); 11] = [
     ("valkey-9.1", Source::CondaForge("valkey-server=9.1.0"), &[]),
     ("valkey-8.1", Source::Debian(&["trixie"], "valkey-server"), &[]),
     (
@@ -57,15 +65,12 @@ const SERVERS: [(&str, Source, &[&str]); 10] = [
     ("redis-8.6", Source::CondaForge("redis-server=8.6.2"), &[]),
     ("redis-7.2", Source::CondaForge("redis-server=7.2.11"), &[]),
     ("redis-7.0", Source::Debian(&["bookworm"], "redis-server"), &[]),
+    ("redis-6.2", Source::CondaForge("redis-server=6.2.6"), BEFORE_REDIS_7),
+    // This is the oldest Redis that Debian or conda-forge still has.
     (
-        "redis-6.2",
-        Source::CondaForge("redis-server=6.2.6"),
-        &[
-            // Redis 6.2 does not check the number of replicas before a script's writes.
-            "rejected_requests::master_with_too_few_replicas",
-            // Redis 6.2 rarely replies while it loads data, and has no setting to change that.
-            "rejected_requests::server_loading_data",
-        ],
+        "redis-6.0",
+        Source::Debian(&["bullseye"], "redis-server"),
+        BEFORE_REDIS_7,
     ),
     ("postgres-18", Source::CondaForge("postgresql=18.6"), &[]),
     ("postgres-14", Source::CondaForge("postgresql=14.23"), &[]),

@@ -1,5 +1,6 @@
 //! `cargo xtask test`, and the steps of `cargo xtask ci` that run the other tests.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -113,6 +114,17 @@ pub(crate) fn doctests(shell: &Shell) -> Result<()> {
 pub(crate) fn short_chaos(shell: &Shell) -> Result<()> {
     packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER].concat()).provide(shell)?;
     with_postgres(shell, heavy_test_runner(shell).arg("--test=short"))
+}
+
+/// Runs the tests that read the samples of stored data, with those of the workspace at `root`.
+///
+/// # Errors
+/// When a server is missing, or a test fails.
+pub(crate) fn read_stored_data(shell: &Shell, root: &Path) -> Result<()> {
+    packages::missing(shell, &[REDIS, POSTGRES].concat()).provide(shell)?;
+    let mut command = cargo_test(shell, WORKSPACE);
+    command.env("LOCK_TESTS_STORED_BY", root);
+    with_postgres(shell, command.args(["--test=formats", "_are_read"]))
 }
 
 /// Installs redis-py and node-redlock into the target directory, and runs the tests against them.
