@@ -100,7 +100,8 @@ pub(crate) fn destructure_parameters(item: &Item) -> TokenStream {
 /// take that statement for a use.
 ///
 /// The last parameter comes first: captures are dropped in capture order, and Rust normally drops
-/// a function's parameters from last to first.
+/// a function's parameters from last to first. `#[instrument]` of tracing 0.1.45 lacks this, and so
+/// can drop a guard before the transaction that follows it.
 pub(crate) fn capture_parameters(item: &Item) -> TokenStream {
     let params = item.params.iter().filter(|param| param.may_need_drop);
     params.rev().map(capture).collect()

@@ -57,8 +57,8 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 /// completion, the inner block ends before `Call::end` releases the lock.
 ///
 /// The body is passed as `Pin<&mut _>`, because passing it by value would store it twice in the
-/// function's future. Only one expression checks `Ret`, so that an unsupported return type causes
-/// only one compile error.
+/// function's future (Rust 1.95). Only one expression checks `Ret`, so that an unsupported return
+/// type causes only one compile error.
 fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     let private = Private::of(plan);
     let returns = returns(&private, plan, item);

@@ -1,6 +1,7 @@
 //! Decides whether a denied request means a missing permission or a server that is still starting.
 //!
-//! A server that has just started denies all requests until it has loaded the RBAC Roles.
+//! A server that has just started denies all requests until it has loaded the RBAC Roles (seen on
+//! kube-apiserver 1.34.3). An administrator is never denied, so test this with a service account.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -131,6 +131,7 @@ impl Api {
             // time out waiting for the server's cache.
             ("resourceVersion", "0"),
         ])?;
+        // The watch of kube 4.0 ignores the status, so a proxy's 502 would look like a normal end.
         let response = self.client.send(request).await;
         let (head, body) = response.map_err(|error| self.no_response(&error))?.into_parts();
         if !head.status.is_success() {

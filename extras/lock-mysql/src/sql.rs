@@ -18,6 +18,8 @@ pub(crate) const STATE: &str = "distributed_lock_state";
 ///
 /// **On a read-only server, it overflows.** An administrator may write there, and anybody may read.
 /// So each write uses the clock, and each request ends with a statement that selects it.
+/// `read_only` is a part of an expression, because MariaDB 10.11 reads a switch that is selected by
+/// itself beside an aggregate as 0.
 pub(crate) const CLOCK: &str =
     "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED) * IF(CONCAT(@@global.read_only) IN ('0', 'OFF'), 1, 1000000)";
 

@@ -42,7 +42,8 @@ impl Timing {
 }
 
 impl Grant {
-    /// The ttl counts from the request, not from the reply (Redis documentation; node-redlock#296).
+    /// The ttl counts from the request, not from the reply (Redis documentation). Nor does it count
+    /// from the first attempt, as in node-redlock 5.0.0-beta.2, where a long wait uses it up.
     pub(super) fn new(claim: Claim, fences: Fences, timing: Timing, options: &LeaseOptions) -> Self {
         let deadline = deadline(timing.sent, options.ttl);
         let hand_offs = if fences.count > 1 {

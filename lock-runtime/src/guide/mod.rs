@@ -8,6 +8,9 @@
 // links point to. `<!--` hides those lines from rustdoc, up to the `-->` that follows them.
 //
 // A page whose examples need a feature has doctests only with that feature.
+//
+// An example that installs a manager has `standalone_crate`. If Cargo has a runner, rustdoc 1.95
+// runs the merged doctests in one process, where they would share that manager.
 
 // These imports let the pages link to public items without a full path.
 #[cfg(feature = "queue")]

@@ -19,8 +19,8 @@ use crate::sync::Mutex;
 /// longer if the former primary hangs.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For how long a refused login explains the timeouts of later ones. By default, PgBouncer lets
-/// logins wait for 15 s after a refusal (`server_login_retry`).
+/// For how long a refused login explains the timeouts of later ones. By default, PgBouncer 1.18
+/// lets logins wait for 15 s after a refusal (`server_login_retry`).
 const MISTAKE_MEMORY: Duration = Duration::from_secs(30);
 
 const FAILOVER_ADVICE: &str = "; during a failover, this lasts until a standby is promoted";

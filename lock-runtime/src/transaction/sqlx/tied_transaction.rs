@@ -106,7 +106,8 @@ impl TiedTransaction {
         let connection = pool.acquire().await?;
         // Send the tie before `BEGIN`. Statements in one message share an implicit transaction,
         // which `BEGIN` then keeps open. If the tie fails, no aborted transaction is left for sqlx
-        // 0.8 to return to the pool.
+        // 0.8 to return to the pool. And after `BEGIN; CALL`, Pgpool-II 4.3.5 would send the
+        // transaction's reads to a standby.
         let sql = QueryBuilder::<Postgres>::new(tie_statements(&tie) + "; BEGIN").into_sql();
         // Unlike `Pool::begin_with`, only this step survives a cancellation, so that sqlx 0.8 does
         // not return an open transaction to the pool. The wait for a connection can be cancelled.

@@ -395,7 +395,8 @@ AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
 
 -- Returns the next fencing token: the maximum of the sequence, the clock and `lowest`. Both the
 -- sequence and the clock are needed: a failover can rewind the sequence, and the clock can be set
--- back.
+-- back. A crash before the commit can rewind the sequence too (seen on 18.6), so a token leaves the
+-- server only after its commit is on disk.
 CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE

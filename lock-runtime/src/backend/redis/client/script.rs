@@ -24,7 +24,8 @@ pub(crate) struct LuaScript {
 }
 
 /// The scripts whose source has been sent on a connection. This is only a hint: if it is wrong, the
-/// server replies NOSCRIPT.
+/// server replies NOSCRIPT. Redis 8.2 and Valkey 8.1 keep only the last 500 scripts that came by
+/// EVAL, so that can happen on a connection that stays open.
 #[derive(Default)]
 pub(super) struct SentScripts(AtomicU64);
 

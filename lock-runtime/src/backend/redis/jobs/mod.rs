@@ -64,7 +64,7 @@ const KEYS: [&str; 15] = [
 /// exactly.
 const MAX_COUNT: u64 = 1 << 53;
 /// Caps durations at 100 years, so that timestamps have at most 14 digits. Redis's JSON encoder
-/// (cjson) rounds longer numbers.
+/// (cjson) and Lua's `..` round longer numbers (seen on Valkey 9.1).
 const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1_000;
 /// These limit the number of jobs in one script call, because a script blocks the server.
 const MAX_LISTED: u32 = 1_000;

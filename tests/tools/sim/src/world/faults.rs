@@ -83,7 +83,7 @@ impl World {
                 }
                 lock(&self.observer).killed(index, now);
                 self.sim.crash(machine(index));
-                // A runtime drops its tasks in an order that depends on their ids, which all runs in
+                // tokio 1.54 drops its tasks in an order that depends on their ids, which all runs in
                 // this process share. The order decides how many random numbers the drops draw.
                 let seed = fastrand::get_seed();
                 self.machines[index] = None;
