@@ -87,11 +87,10 @@ impl Config {
         } else {
             format!("tls-port {tls}\n")
         };
-        let debug = if IS_BEFORE_7.load(Ordering::SeqCst) {
-            ""
-        } else {
-            "enable-debug-command yes\n"
-        };
+        let is_before_7 = IS_BEFORE_7.load(Ordering::SeqCst);
+        let debug = if is_before_7 { "" } else { "enable-debug-command yes\n" };
+        // Redis 6.0 has no rules for channels, and in 6.2 a user without one has all of them.
+        let channels = if is_before_7 { "" } else { "&*" };
         // With an append-only file, Redis would not load the snapshot.
         let has_aof = self.has_disposable_aof() && !snapshot(folder).exists();
         let append_only = if has_aof { "yes" } else { "no" };
@@ -111,7 +110,7 @@ impl Config {
              appendfsync no\n\
              auto-aof-rewrite-percentage 0\n\
              {debug}\
-             user {HARNESS} on >{HARNESS} ~* &* +@all\n\
+             user {HARNESS} on >{HARNESS} ~* {channels} +@all\n\
              {}{}",
             socket.display(),
             log.display(),

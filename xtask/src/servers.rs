@@ -17,7 +17,9 @@ pub(crate) struct Installed {
     /// The value for [`Kind::variable`].
     pub(crate) path: PathBuf,
     /// The tests to skip, because this server lacks a feature that they need.
-    pub(crate) lacks: &'static [&'static str],
+    pub(crate) lacks: Vec<&'static str>,
+    /// The value for `LOCK_TESTS_BACKENDS`.
+    pub(crate) backends: &'static str,
 }
 
 /// The protocol that a server speaks.
@@ -50,6 +52,22 @@ const BEFORE_REDIS_7: &[&str] = &[
     "rejected_requests::master_with_too_few_replicas",
     // It rarely replies while it loads data, and has no setting to change that.
     "rejected_requests::server_loading_data",
+];
+
+/// The tests whose users have ACL rules for channels, which came with Redis 6.2. So does the user of
+/// the backend `redis-acl`.
+const WITH_CHANNEL_RULES: &[&str] = &[
+    "connect::denied_select_error_names_permission",
+    "connect::maxclients_error_names_setting",
+    "connect::url_password_is_percent_decoded_and_used",
+    "connect_lazy::calls_fail_until_password_is_accepted",
+    "credentials::",
+    "leaders_and_schedules::standby_keeps_campaigning_while_logins_are_refused",
+    "lost_notifications::silent_subscription_is_replaced_with_permissions_from_guide",
+    "outages::enqueue_is_unavailable_without_access_to_queue_keys",
+    "permissions::",
+    "reconnect::release_wakes_waiter_after_command_connection_is_killed",
+    "tls::user_password_and_database_work_over_tls",
 ];
 
 /// Each server's name, its source, and the tests to skip on it.
@@ -118,7 +136,17 @@ pub(crate) fn provide(shell: &Shell, name: &str) -> Result<Installed> {
         "postgres" => (Kind::Postgres, folder.join("bin")),
         _ => (Kind::Redis, program),
     };
-    Ok(Installed { kind, path, lacks })
+    let (backends, lacks) = match kind {
+        Kind::Postgres => ("postgres", lacks.to_vec()),
+        Kind::Redis if name == "redis-6.0" => ("redis", [lacks, WITH_CHANNEL_RULES].concat()),
+        Kind::Redis => ("redis,redis-acl", lacks.to_vec()),
+    };
+    Ok(Installed {
+        kind,
+        path,
+        lacks,
+        backends,
+    })
 }
 
 fn fetch(shell: &Shell, source: &Source, folder: &Path, program: &Path) -> Result<()> {
@@ -210,7 +238,8 @@ fn mirror(shell: &Shell) -> Result<String> {
 fn write_start(shell: &Shell, folder: &Path, program: &str, start: &Path) -> Result<()> {
     let program = folder.join(program);
     let mut words = vec![program.display().to_string()];
-    let loader = ["usr/lib64", "lib64"]
+    // In Debian 11, the link in `lib64` leads out of the folder, to a file that only that release has.
+    let loader = ["usr/lib64", "lib64", "lib/x86_64-linux-gnu"]
         .map(|at| folder.join(at).join("ld-linux-x86-64.so.2"))
         .into_iter()
         .find(|loader| loader.exists());
@@ -225,7 +254,10 @@ fn write_start(shell: &Shell, folder: &Path, program: &str, start: &Path) -> Res
         ];
     }
     let command: String = words.iter().map(|word| format!("'{word}' ")).collect();
-    fs::write(start, format!("#!/bin/sh\nexec {command}\"$@\"\n"))?;
+    // The Redis of Debian 11 loads cjson as a module of Lua.
+    let modules = folder.join("usr/lib/x86_64-linux-gnu/lua/5.1/?.so");
+    let export = format!("export LUA_CPATH='{};;'", modules.display());
+    fs::write(start, format!("#!/bin/sh\n{export}\nexec {command}\"$@\"\n"))?;
     shell.run(shell.command("chmod").arg("+x").arg(start))
 }
 

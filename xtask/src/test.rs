@@ -230,12 +230,12 @@ pub(crate) fn build_chaos(shell: &Shell) -> Result<()> {
 /// When the server cannot be downloaded, or a test fails.
 pub(crate) fn run_on(shell: &Shell, name: &str) -> Result<()> {
     let server = servers::provide(shell, name)?;
-    let (mut command, other_server) = match server.kind {
-        Kind::Redis => (backend_suites(shell, "redis,redis-acl")?, ON_POSTGRES),
+    let mut command = backend_suites(shell, server.backends)?;
+    let other_server = match server.kind {
+        Kind::Redis => ON_POSTGRES,
         Kind::Postgres => {
-            let mut command = backend_suites(shell, "postgres")?;
             command.args(["--test", "postgres"]);
-            (command, ON_REDIS)
+            ON_REDIS
         }
     };
     command
