@@ -206,7 +206,9 @@ async fn commands_in_permission_error_suffice_for_results_schedules_and_leaders(
     let server = RedisServer::start();
     server.user("locker", "secret", &[KEYS, CHANNELS].map(str::to_owned));
     let refused = LockManager::connect(server.url_with("locker:secret@", "")).await;
-    let error = refused.unwrap_err().to_string();
+    let error = refused.unwrap_err();
+    assert_eq!((error.http_status(), error.retry_after()), (500, None), "{error:?}");
+    let error = error.to_string();
     let (_, advice) = error.split_once("Every lock needs").expect(&error);
     let locks = user(&server, &commands_in(advice), &[KEYS, CHANNELS]).await;
     server.cli(&["ACL", "LOG", "RESET"]);

@@ -201,11 +201,12 @@ async fn permission_that_running_manager_loses_is_no_reason_to_retry() {
     let database = TestDatabase::new();
     let locks = connect(&database.url()).await;
     let guard = hold(&locks, "a").await;
-    database.sql("REVOKE ALL ON distributed_lock.holder FROM shop");
+    database.sql("REVOKE ALL ON distributed_lock.holder, distributed_lock.job FROM shop");
     let errors = [
         locks.lock("b").acquire().await.unwrap_err(),
         locks.inspect("a").await.unwrap_err(),
         guard.extend().await.unwrap_err(),
+        locks.queue().counts().await.unwrap_err(),
     ];
     for error in errors {
         assert!(error.is_unavailable(), "{error:?}");

@@ -170,7 +170,7 @@ impl JobClient {
             ),
             _ => failure.reason,
         };
-        LockError::backend(key, reason, failure.source)
+        BackendError { reason, ..failure }.into_unavailable(key)
     }
 }
 

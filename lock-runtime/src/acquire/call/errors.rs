@@ -50,7 +50,7 @@ impl AcquireCall<'_> {
     pub(super) fn interrupted(&self) -> LockError {
         let reason = "the lock manager's background task has stopped, because it panicked or its Tokio runtime was \
             shut down";
-        LockError::backend(Some(self.keys.first().clone()), reason, None)
+        LockError::backend(Some(self.keys.first().clone()), reason, None).permanent()
     }
 
     pub(super) fn late_grant(&self) -> BackendError {

@@ -250,9 +250,10 @@ fn database(number: &str) -> Result<i64, LockError> {
     number.map(i64::from).ok_or_else(|| invalid("database", reason))
 }
 
-pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
-    let unavailable = |source| LockError::backend(None, failure.reason, source);
-    match failure.source.map(|source| source.downcast::<LockError>()) {
+pub(crate) fn into_connect_error(mut failure: BackendError) -> LockError {
+    let source = failure.source.take();
+    let unavailable = |source| BackendError { source, ..failure }.into_unavailable(None);
+    match source.map(|source| source.downcast::<LockError>()) {
         Some(Ok(error)) => *error,
         Some(Err(source)) => unavailable(Some(source)),
         None => unavailable(None),
