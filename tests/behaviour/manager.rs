@@ -203,6 +203,8 @@ fn namespace_with_stray_character_is_refused() {
         ("shop: ", r#"write "shop:""#),
         ("\u{a0}shop:", r#"write "shop:""#),
         ("\u{feff}shop:", r#"write "shop:""#),
+        ("“shop:”", r#"write "shop:""#),
+        ("sh\u{fffd}p:", "save that file as UTF-8"),
         ("\"shop:\"", r#"write "shop:""#),
         ("'shop:'", r#"write "shop:""#),
     ] {
