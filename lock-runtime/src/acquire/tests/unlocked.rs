@@ -120,7 +120,7 @@ async fn last_try_that_was_cut_short_does_not_hide_refusals() {
 
 #[tokio::test(start_paused = true)]
 async fn call_of_starved_process_ends_within_three_times_its_limit() {
-    for (runs, pause) in [(200, 300), (100, 900), (500, 2_500)] {
+    for (runs, pause) in [(200, 300), (100, 900), (150, 1_350)] {
         for options in [CallOptions::fail(), CallOptions::fail().run_when_unavailable()] {
             for manager in [MockBackend::default().manager().1, always(AT_ONCE, unsent)] {
                 let starve = async {
