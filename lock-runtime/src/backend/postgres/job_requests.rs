@@ -105,10 +105,7 @@ pub(super) enum Request<'a> {
     },
     Find {
         id: Uuid,
-    },
-    #[serde(rename = "find")]
-    FindState {
-        id: Uuid,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
         omits_payload: bool,
     },
     Cancel {

@@ -190,12 +190,13 @@ impl JobBackend for PostgresJobBackend {
     }
 
     fn find(&self, id: Uuid, timeout: Duration) -> Reply<FindReply> {
-        read(self.query(Request::Find { id }, timeout), found)
+        let omits_payload = false;
+        read(self.query(Request::Find { id, omits_payload }, timeout), found)
     }
 
     fn find_state(&self, id: Uuid, timeout: Duration) -> Reply<FindReply> {
         let omits_payload = true;
-        read(self.query(Request::FindState { id, omits_payload }, timeout), found)
+        read(self.query(Request::Find { id, omits_payload }, timeout), found)
     }
 
     fn cancel(&self, id: Uuid, timeout: Duration) -> Reply<Cancellation> {
