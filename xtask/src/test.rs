@@ -45,7 +45,7 @@ const THREADS: &str = "12";
 
 /// The same for the other suites, whose servers and processes need more CPU time. With more,
 /// each test would only get slower on two cores.
-const HEAVY_THREADS: &str = "8";
+const HEAVY_THREADS: &str = "11";
 
 /// Runs the main suites, and the unit tests and doctests of the library.
 ///
