@@ -4,9 +4,10 @@ mod conflict;
 #[cfg(feature = "queue")]
 mod list_progress;
 mod lost_reason;
+mod predicates;
+mod wording;
 
 use std::error::Error;
-use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,9 @@ pub(crate) use self::conflict::ConflictCause;
 #[cfg(feature = "queue")]
 pub(crate) use self::list_progress::ListProgress;
 pub use self::lost_reason::LostReason;
+#[cfg(feature = "once")]
+use self::wording::after_unreadable;
+use self::wording::{after_reentry, for_key, invalid_key, invalid_option, invalid_url};
 use crate::holder::{Holder, StoredLock};
 use crate::key::{Key, Keys};
 
@@ -323,45 +327,6 @@ pub enum LockError {
     Forked,
 }
 
-/// Shows the message first, and then its causes and the variant, because `unwrap` and `main` print
-/// an error in this form.
-impl fmt::Debug for LockError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let variant = match self {
-            Self::Conflict { .. } => "Conflict",
-            Self::Unavailable { .. } => "Unavailable",
-            Self::Lost { .. } => "Lost",
-            Self::Reentered { .. } => "Reentered",
-            Self::NoManager { .. } => "NoManager",
-            Self::AlreadyInstalled => "AlreadyInstalled",
-            Self::InvalidKey { .. } => "InvalidKey",
-            Self::InvalidUrl { .. } => "InvalidUrl",
-            Self::InvalidOption { .. } => "InvalidOption",
-            Self::WrongType { .. } => "WrongType",
-            #[cfg(feature = "queue")]
-            Self::QueueFull { .. } => "QueueFull",
-            #[cfg(feature = "queue")]
-            Self::JobTooLarge { .. } => "JobTooLarge",
-            #[cfg(feature = "queue")]
-            Self::Unstorable { .. } => "Unstorable",
-            Self::Unsupported { .. } => "Unsupported",
-            #[cfg(feature = "once")]
-            Self::ResultMismatch { .. } => "ResultMismatch",
-            #[cfg(feature = "once")]
-            Self::UnreadableResult { .. } => "UnreadableResult",
-            #[cfg(feature = "queue")]
-            Self::InvalidWorker { .. } => "InvalidWorker",
-            Self::ShutDown { .. } => "ShutDown",
-            Self::Forked => "Forked",
-        };
-        write!(f, "{self}")?;
-        for cause in std::iter::successors(self.source(), |&cause| cause.source()) {
-            write!(f, ": {cause}")?;
-        }
-        write!(f, " (LockError::{variant})")
-    }
-}
-
 /// Keeps a field out of the public API, because a variant cannot have private fields.
 #[derive(Clone)]
 pub struct Private<T>(pub(crate) T);
@@ -395,47 +360,6 @@ pub(crate) struct OtherFunction {
     pub(crate) qualified: String,
 }
 
-#[cfg(feature = "once")]
-fn after_unreadable(source: &(dyn Error + 'static)) -> String {
-    match source.downcast_ref() {
-        Some(OtherFunction { path, qualified }) => format!(
-            "give this function another key than `{qualified}`, or add `formerly = \"{path}\"` if that is its old name"
-        ),
-        None if source.is::<crate::encoding::Undecodable>() || source.is::<crate::encoding::RenamedField>() => {
-            "if its type has changed, add `#[serde(default)]` to a new field, or `#[serde(alias = \"old_name\")]` to a \
-             renamed one; `LockManager::forget` deletes the result, but the body then runs again"
-                .to_owned()
-        }
-        None => "if it is safe to run the call again, delete the result with `LockManager::forget`".to_owned(),
-    }
-}
-
-fn invalid_key(key: &Key) -> String {
-    match key.as_str() {
-        "" => "invalid lock key".to_owned(),
-        _ => format!("invalid lock key `{}`", key.escaped()),
-    }
-}
-
-fn invalid_url(part: &str) -> String {
-    match part {
-        "URL" => "invalid lock URL".to_owned(),
-        "environment" | "service file" => format!("invalid PostgreSQL setting in the {part}"),
-        _ => format!("invalid {part} in the lock URL"),
-    }
-}
-
-/// Some of these errors are about a call, so the user has written no option of that name.
-fn invalid_option(option: &str) -> String {
-    match option {
-        "tie" => "cannot tie the transaction".to_owned(),
-        "commit_with" | "with_result" | "enqueue" | "enqueue_all" | "PreparedJob::new" => {
-            format!("invalid call to `{option}`")
-        }
-        _ => format!("invalid lock option `{option}`"),
-    }
-}
-
 /// What needs a lock that its surrounding body holds.
 #[derive(Clone, Copy)]
 pub enum Reentry {
@@ -450,32 +374,6 @@ pub enum Reentry {
     },
     #[cfg(feature = "queue")]
     AwaitedJob,
-}
-
-fn after_reentry(reentry: Reentry) -> &'static str {
-    match reentry {
-        Reentry::Call => {
-            ", so waiting would deadlock; use another key, or make the inner call `reentrant` unless it uses `once`"
-        }
-        Reentry::WiderCall { is_reentrant: false } => {
-            ", and the inner call needs more keys or another lock mode; lock all the keys exclusively in one list in \
-             the outer call, and make the inner call `reentrant`"
-        }
-        Reentry::WiderCall { is_reentrant: true } => {
-            ", and the inner call needs more keys or another lock mode; lock all the keys exclusively in one list in \
-             the outer call"
-        }
-        Reentry::CallAcrossLeases { is_reentrant: false } => {
-            ", and a list of keys cannot re-enter locks that were taken one by one; use one list in the outer call, \
-             as in `key = [\"a\", \"b\"]`, and make the inner call `reentrant`"
-        }
-        Reentry::CallAcrossLeases { is_reentrant: true } => {
-            ", and a list of keys cannot re-enter locks that were taken one by one; use one list in the outer call, \
-             as in `key = [\"a\", \"b\"]`"
-        }
-        #[cfg(feature = "queue")]
-        Reentry::AwaitedJob => ", so the job cannot run; wait for it after that call has returned",
-    }
 }
 
 impl LockError {
@@ -569,119 +467,6 @@ impl LockError {
         }
     }
 
-    /// Returns true if another caller holds the lock. A later call may succeed.
-    ///
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locks = lock_runtime::LockManager::in_memory();
-    /// let _held = locks.lock("order:7").acquire().await?;
-    /// let second = locks.lock("order:7").wait(Duration::ZERO).acquire().await;
-    /// assert!(second.is_err_and(|error| error.is_conflict()));
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn is_conflict(&self) -> bool {
-        matches!(self, Self::Conflict { .. })
-    }
-
-    /// Returns true if this nested call and another one each waited for a lock that the other's
-    /// caller held. Such an error is also a [conflict](Self::is_conflict).
-    ///
-    /// The other call continues when the surrounding body has ended, so retry the outermost call,
-    /// not this one. [`guide::nesting`](crate::guide::nesting) says which deadlocks are detected.
-    ///
-    /// ```
-    /// use lock_runtime::LockError;
-    ///
-    /// assert!(!LockError::conflict("order:7").is_deadlock());
-    /// ```
-    #[must_use]
-    pub fn is_deadlock(&self) -> bool {
-        matches!(self, Self::Conflict { cause, .. } if cause.0.is_deadlock)
-    }
-
-    /// Returns true if the backend does not reply or refuses requests, or if the manager is shut
-    /// down.
-    ///
-    /// This is no sign that it is safe to go on without the lock: the server may be healthy, and
-    /// the lock held. For a lock that only saves work, write `on_unavailable = "run"`.
-    ///
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locks = lock_runtime::LockManager::in_memory();
-    /// locks.shutdown(Duration::ZERO).await;
-    /// let refused = locks.lock("order:7").acquire().await;
-    /// assert!(refused.is_err_and(|error| error.is_unavailable()));
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn is_unavailable(&self) -> bool {
-        matches!(self, Self::Unavailable { .. } | Self::ShutDown { .. })
-    }
-
-    /// Returns true if the lease was lost before the body ended.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locks = lock_runtime::LockManager::in_memory();
-    /// let guard = locks.lock("order:7").acquire().await?;
-    /// locks.force_release("order:7").await?;
-    /// assert!(guard.release().await.is_err_and(|error| error.is_lost()));
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn is_lost(&self) -> bool {
-        matches!(self, Self::Lost { .. })
-    }
-
-    /// Returns true if the call is nested in a locked body that already holds the same lock.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locks = lock_runtime::LockManager::in_memory();
-    /// let inner = locks.lock("order:7").run(async {});
-    /// let inner = locks.lock("order:7").run(inner).await?;
-    /// assert!(inner.is_err_and(|error| error.is_reentered()));
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn is_reentered(&self) -> bool {
-        matches!(self, Self::Reentered { .. })
-    }
-
-    /// Returns who held the lock at the call's last attempt, including the owner label and the
-    /// remaining ttl. Returns `None` if the error is not a [conflict](Self::is_conflict), or the
-    /// backend did not report the holder. Of up to eight holders it is the oldest, and of more any
-    /// one.
-    ///
-    /// ```
-    /// # async fn example(error: lock_runtime::LockError) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(holder) = error.holder() {
-    ///     println!("held by {} for {:?} more", holder.owner(), holder.remaining());
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn holder(&self) -> Option<&Holder> {
-        match self {
-            Self::Conflict { holder, .. } => holder.0.as_deref(),
-            _ => None,
-        }
-    }
-
     /// Creates a `Conflict` for the key that another caller holds. If that key is unknown, the
     /// error names the first of `keys`.
     pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>, cause: ConflictCause) -> Self {
@@ -694,53 +479,6 @@ impl LockError {
             waited,
             holder: Private(holder),
             cause: Private(Box::new(cause)),
-        }
-    }
-
-    /// Why the lease was lost; `None` for all other errors.
-    ///
-    /// ```
-    /// use lock_runtime::{LockError, LostReason};
-    ///
-    /// let error = LockError::lost("order:7", LostReason::Taken);
-    /// assert_eq!(error.lost_reason(), Some(LostReason::Taken));
-    /// ```
-    #[must_use]
-    pub fn lost_reason(&self) -> Option<LostReason> {
-        match self {
-            Self::Lost { reason, .. } => Some(*reason),
-            _ => None,
-        }
-    }
-
-    /// Returns the key of the affected lock, if any.
-    ///
-    /// ```
-    /// use lock_runtime::LockError;
-    ///
-    /// let error = LockError::conflict("order:7");
-    /// assert_eq!(error.key().map(|key| key.as_str()), Some("order:7"));
-    /// ```
-    #[must_use]
-    pub fn key(&self) -> Option<&Key> {
-        match self {
-            Self::Conflict { key, .. }
-            | Self::Lost { key, .. }
-            | Self::Reentered { key, .. }
-            | Self::InvalidKey { key, .. }
-            | Self::WrongType { key } => Some(key),
-            Self::Unavailable { key, .. }
-            | Self::NoManager { key }
-            | Self::InvalidOption { key, .. }
-            | Self::Unsupported { key, .. }
-            | Self::ShutDown { key } => key.as_ref(),
-            #[cfg(feature = "queue")]
-            Self::QueueFull { key, .. } | Self::JobTooLarge { key, .. } | Self::Unstorable { key, .. } => Some(key),
-            #[cfg(feature = "once")]
-            Self::ResultMismatch { key, .. } | Self::UnreadableResult { key, .. } => Some(key),
-            #[cfg(feature = "queue")]
-            Self::InvalidWorker { .. } => None,
-            Self::AlreadyInstalled | Self::InvalidUrl { .. } | Self::Forked => None,
         }
     }
 }
@@ -760,10 +498,6 @@ impl LockError {
             list: Private(None),
         }
     }
-}
-
-fn for_key(key: Option<&Key>) -> impl fmt::Display {
-    key.map_or_else(String::new, |key| format!(" for lock `{}`", key.escaped()))
 }
 
 #[cfg(test)]
