@@ -6,6 +6,7 @@ use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 
 use crate::backend::jobs::waiting::in_running_order;
 use crate::backend::jobs::{DeadJobAction, JobCounts, QueueCounts};
+pub use crate::backend::result_record::CachedResult;
 use crate::backend::{AllNamespaces, BackendError, retry_transient};
 pub use crate::backend::{Search, SearchPage};
 use crate::background::runtime::Deadline;
@@ -19,7 +20,6 @@ use crate::jobs::{Job, JobId, Queue};
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
-pub use crate::once::record::CachedResult;
 use crate::schedule::attempt::AttemptState;
 use crate::schedule::records::{RETENTION, Records};
 use crate::schedule::ticks::Ticks;

@@ -50,16 +50,13 @@ mod backend;
 )]
 mod background;
 mod call;
-mod candidate;
 mod context;
 mod duration;
 mod election;
 #[cfg(feature = "once")]
 mod encoding;
 mod error;
-mod error_text;
 mod fence;
-mod guard;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 mod hold;
@@ -67,16 +64,12 @@ mod holder;
 #[cfg(feature = "queue")]
 mod job_id;
 #[cfg(feature = "queue")]
-mod job_settings;
-#[cfg(feature = "queue")]
 pub mod jobs;
 mod key;
-mod key_validation;
 mod lease;
 #[cfg(feature = "once")]
 mod once;
 mod options;
-mod response;
 mod schedule;
 mod shield;
 pub mod store;
@@ -92,7 +85,6 @@ pub use election::builder::Election;
 pub use election::campaign::Leadership;
 pub use error::{LockError, LostReason};
 pub use fence::Fence;
-pub use guard::LockGuard;
 pub use hold::blocking::spawn_blocking;
 pub use hold::nesting::current;
 pub use holder::{Holder, WaitingProcess};
@@ -111,6 +103,7 @@ pub use manager::LockManager;
 pub use manager::holder_stream::Holders;
 pub use manager::thread_default::DefaultGuard;
 pub use request::LockRequest;
+pub use request::guard::LockGuard;
 pub use schedule::builder::Schedule;
 #[cfg(feature = "tower")]
 pub use shield::layer::{ShieldLayer, ShieldService};
@@ -151,6 +144,8 @@ pub mod __private {
     #[cfg(feature = "macros")]
     pub use lock_macros::key_from_template;
 
+    #[cfg(feature = "once")]
+    pub use crate::backend::result_record::Fingerprinted;
     pub use crate::call::annotated::Call;
     pub use crate::call::attribute::Attribute;
     pub use crate::call::key_list::{KeyList, keys};
@@ -165,7 +160,5 @@ pub mod __private {
     pub use crate::once::ResultCodec;
     #[cfg(feature = "once")]
     pub use crate::once::attribute::{Cacheable, Once, result_codec};
-    #[cfg(feature = "once")]
-    pub use crate::once::record::Fingerprinted;
     pub use crate::options::CallOptions;
 }

@@ -205,5 +205,5 @@ fn import_parser_resolves_paths_and_skips_comments_and_tests() {
         .iter()
         .map(|import| Some(place(&layers, &import.path)?.1))
         .collect();
-    assert_eq!(names, [Some("lease"), None, Some("backend/url")]);
+    assert_eq!(names, [Some("lease"), None, Some("backend")]);
 }

@@ -6,15 +6,14 @@
 //! unknown.
 //!
 //! A backend knows nothing about `on_conflict` policies or the code that runs under a lock. To add
-//! a backend, implement [`Backend`] in a new folder here and add its scheme to `url.rs`.
+//! a backend, implement [`Backend`] in a new folder here and add its scheme to `choice/url.rs`.
 
 mod admin;
 pub(crate) mod capabilities;
+pub(crate) mod choice;
 pub(crate) mod claim;
 mod cleanup;
 mod error;
-#[cfg(feature = "queue")]
-pub(crate) mod job_backends;
 #[cfg(feature = "queue")]
 pub(crate) mod jobs;
 pub(crate) mod lock_store;
@@ -28,13 +27,13 @@ mod records;
 pub(crate) mod redis;
 pub(crate) mod release_retries;
 #[cfg(feature = "once")]
+pub(crate) mod result_record;
+#[cfg(feature = "once")]
 mod results;
-pub(crate) mod settings;
 mod subscription;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfer;
-pub(crate) mod url;
 mod wake_subscribers;
 pub(crate) mod written;
 

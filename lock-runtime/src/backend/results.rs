@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{AfterRelease, BackendError, BackendFuture, Claim};
-use crate::once::record::NewResult;
+use crate::backend::result_record::NewResult;
 
 /// A request to cache the result of a call, even if its claim no longer holds the lock.
 #[derive(Clone, Copy)]

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use tracing::instrument::WithSubscriber;
 
 use super::{LockManagerBuilder, namespace};
+use crate::backend::choice::url;
 use crate::backend::net::resolver::Resolver;
-use crate::backend::url;
 use crate::context::{ManagerContext, default_owner};
 use crate::error::LockError;
 use crate::key::Key;

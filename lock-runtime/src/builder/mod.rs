@@ -10,12 +10,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backend::choice::url::{BackendAddress, StoreAddress};
 use crate::backend::net::credentials::Credentials;
+use crate::backend::net::settings::BackendSettings;
 #[cfg(feature = "__simulation")]
 use crate::backend::net::stream::Network;
 use crate::backend::net::tls::Tls;
-use crate::backend::settings::BackendSettings;
-use crate::backend::url::{BackendAddress, StoreAddress};
 #[cfg(doc)]
 use crate::error::LockError;
 #[cfg(doc)]
@@ -50,7 +50,7 @@ pub struct LockManagerBuilder {
     default_wait: Option<Duration>,
     outage_timeout: Duration,
     #[cfg(feature = "queue")]
-    queue: crate::job_settings::JobSettings,
+    queue: crate::context::job_settings::JobSettings,
 }
 
 impl Default for LockManagerBuilder {
@@ -65,7 +65,7 @@ impl Default for LockManagerBuilder {
             default_wait: None,
             outage_timeout: Duration::MAX,
             #[cfg(feature = "queue")]
-            queue: crate::job_settings::JobSettings::default(),
+            queue: crate::context::job_settings::JobSettings::default(),
         }
     }
 }
@@ -470,7 +470,7 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     #[cfg(feature = "queue")]
-    pub fn trace_propagation(mut self, propagation: impl crate::job_settings::TracePropagation) -> Self {
+    pub fn trace_propagation(mut self, propagation: impl crate::context::job_settings::TracePropagation) -> Self {
         self.queue.propagation = Some(Arc::new(propagation));
         self
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::backend::url::PoolAddress;
+use crate::backend::choice::url::PoolAddress;
 
 /// A `PgPool` of sqlx 0.9 (feature `sqlx`) or of sqlx 0.8 (feature `sqlx-0_8`), for
 /// [`sqlx_pool`](crate::LockManagerBuilder::sqlx_pool). This trait is sealed.

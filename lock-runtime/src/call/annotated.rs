@@ -11,14 +11,14 @@ use tokio::time::Instant;
 
 use crate::acquire::Unlocked;
 use crate::backend::BoxFuture;
+#[cfg(feature = "once")]
+use crate::backend::result_record::CachedValue;
 use crate::call::attribute::{Attribute, NoBody, out_of_order};
 use crate::call::return_type::Returns;
 use crate::error::{LockError, LostReason};
 use crate::hold::ambient::Ambient;
 use crate::hold::body::{AnyBody, Body};
 use crate::hold::{Hold, compensation};
-#[cfg(feature = "once")]
-use crate::once::record::CachedValue;
 use crate::options::{CallOptions, OnLost};
 
 /// One call of an annotated function: it acquires the locks of all attributes in order, runs one

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::{Acquisition, Unlocked};
+#[cfg(feature = "once")]
+use crate::backend::result_record::{CachedValue, ResultSpec};
 use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template, template_error};
 use crate::error::{LockError, LostReason};
 use crate::hold::Hold;
@@ -14,8 +16,6 @@ use crate::hold::ambient::{Ambient, Invoker};
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::manager::LockManager;
-#[cfg(feature = "once")]
-use crate::once::record::{CachedValue, ResultSpec};
 use crate::options::CallOptions;
 
 /// The keys, the manager and the options of one attribute. The generated code fills them in.

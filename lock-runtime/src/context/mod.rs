@@ -1,5 +1,7 @@
 //! The state that all layers of a manager share: the backend, the defaults and the shutdown state.
 
+#[cfg(feature = "queue")]
+pub(crate) mod job_settings;
 pub(crate) mod outage;
 pub(crate) mod shutdown;
 #[cfg(any(feature = "once", feature = "queue"))]
@@ -59,7 +61,7 @@ pub(crate) struct ManagerContext {
     /// Whether every call waits for the reply to its release.
     pub(crate) wait_for_release: bool,
     #[cfg(feature = "queue")]
-    pub(crate) queue: crate::job_settings::JobSettings,
+    pub(crate) queue: job_settings::JobSettings,
     /// The keys of the periodic jobs that this manager runs.
     pub(crate) schedules: Mutex<HashSet<String>>,
     #[cfg(any(feature = "once", feature = "queue"))]
@@ -90,7 +92,7 @@ impl ManagerContext {
             hand_off: true,
             wait_for_release: false,
             #[cfg(feature = "queue")]
-            queue: crate::job_settings::JobSettings::default(),
+            queue: job_settings::JobSettings::default(),
             shutdown: Shutdown::new(capabilities.releases.tasks().clone()),
             capabilities,
             outages: Outages::new(Arc::clone(&backend)),

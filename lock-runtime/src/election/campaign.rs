@@ -10,7 +10,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber;
 
 use super::builder::Election;
-use crate::candidate::{Candidate, until_shutdown};
 use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::fence::Fence;
@@ -18,6 +17,7 @@ use crate::hold::refusals;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release::PendingRelease;
+use crate::manager::candidate::{Candidate, until_shutdown};
 use crate::options::{CallOptions, Caller};
 use crate::sync::Mutex;
 use crate::telemetry::redaction::shown_error;

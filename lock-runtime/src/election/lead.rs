@@ -4,10 +4,10 @@ use std::future::Future;
 use std::sync::Arc;
 
 use super::builder::Election;
-use crate::candidate::{Candidate, until_shutdown};
 use crate::error::LockError;
 use crate::hold::{body, nesting, refusals};
 use crate::lease::Lease;
+use crate::manager::candidate::{Candidate, until_shutdown};
 
 impl Election {
     /// Runs `work` on one replica at a time. Use it for long-running work, such as

@@ -1,10 +1,13 @@
 //! `LockError`: all errors of this library. `LostReason`: why a lease was lost.
 
 mod conflict;
+mod invalid_key;
 #[cfg(feature = "queue")]
 mod list_progress;
 mod lost_reason;
 mod predicates;
+mod response;
+pub(crate) mod user_text;
 mod wording;
 
 use std::error::Error;

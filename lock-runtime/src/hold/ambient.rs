@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::task;
 
 use super::Hold;
-use crate::shield::scope::Scope;
+use crate::lease::shield_scope::Scope;
 
 /// A value of a higher layer, whose type this one cannot name.
 pub(crate) type Erased = Arc<dyn Any + Send + Sync>;

@@ -35,9 +35,9 @@ use crate::context::warnings::FunctionWarning;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
+use crate::lease::shield_scope::ShieldToken;
 use crate::lease::state::LeaseInner;
 use crate::options::{CallOptions, OnLost};
-use crate::shield::scope::ShieldToken;
 
 /// How long a call waits for its running commits after its first loss.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -405,7 +405,7 @@ impl Body {
     }
 
     /// Returns the result that the body had committed before a loss stopped it.
-    pub(crate) fn committed_result(&self) -> Option<crate::once::record::CachedValue> {
+    pub(crate) fn committed_result(&self) -> Option<crate::backend::result_record::CachedValue> {
         let BodyState::Lost(_) = self.state else {
             return None;
         };

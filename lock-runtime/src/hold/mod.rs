@@ -26,9 +26,9 @@ use crate::background::runtime::Elapsed;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
+use crate::lease::shield_scope::Scope;
 use crate::lease::state::LeaseInner;
 use crate::options::OnLost;
-use crate::shield::scope::Scope;
 use crate::telemetry::stuck::LONG_WAIT;
 
 /// The leases of one call. Dropping it releases them from the bottom up.

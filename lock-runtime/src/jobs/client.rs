@@ -9,7 +9,7 @@ use futures_util::TryFutureExt;
 use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
-use crate::backend::job_backends::job_backend;
+use crate::backend::choice::job_backends::job_backend;
 use crate::backend::jobs::JobBackend;
 use crate::backend::{Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;

@@ -28,8 +28,8 @@ pub use self::inspect::queue::Queue;
 pub use self::worker::Worker;
 pub use self::worker::report::{Failure, Report};
 pub use crate::backend::jobs::{Cancellation, JobState, QueueCounts};
+pub use crate::context::job_settings::TracePropagation;
 pub use crate::job_id::{InvalidJobId, JobId};
-pub use crate::job_settings::TracePropagation;
 
 /// The items that the macro's generated code uses for `on_conflict = "queue"`.
 #[doc(hidden)]

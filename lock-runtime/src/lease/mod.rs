@@ -12,6 +12,7 @@ pub(crate) mod releases_in_flight;
 mod releasing;
 pub(crate) mod renewal;
 mod second_release;
+pub(crate) mod shield_scope;
 pub(crate) mod state;
 #[cfg(feature = "once")]
 mod store_result;
@@ -202,7 +203,7 @@ impl Lease {
     /// Returns the part that has `once`, and its result. That of a re-entered lease is the
     /// enclosing call's, so it does not count.
     #[cfg(feature = "once")]
-    pub(crate) fn pending_result(&self) -> Option<(&Self, &crate::once::record::PendingResult)> {
+    pub(crate) fn pending_result(&self) -> Option<(&Self, &crate::backend::result_record::PendingResult)> {
         self.own_parts()
             .find_map(|part| Some((part, &**part.inner().result.get()?)))
     }

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use crate::backend::result_record::NewResult;
 use crate::backend::{BackendErrorKind, BackendResult, ResultBackend, StoreResult};
-use crate::error_text::storable;
+use crate::error::user_text::storable;
 use crate::lease::state::LeaseInner;
-use crate::once::record::NewResult;
 
 /// Like [`ResultBackend::store`], but after a permanent error, stores the reason without the value.
 ///

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use super::refused_result::store_or_record_refusal;
 use super::state::LeaseInner;
+use crate::backend::result_record::NewResult;
 use crate::backend::transfer::transfer_time;
 use crate::backend::{BackendResult, REPLY_TIMEOUT, ResultBackend, StoreResult, retry_transient};
 use crate::background::runtime::{BackgroundRuntime, Deadline, Elapsed};
 use crate::context::transfers::Transfer;
 use crate::context::warnings::Warning;
-use crate::once::record::NewResult;
 
 /// What the request that caches a result does to the lock.
 #[derive(Clone, Copy)]

@@ -5,11 +5,11 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use super::LockManager;
 use crate::acquire::Acquisition;
 use crate::backend::BoxFuture;
+use crate::backend::result_record::{CachedValue, PendingResult, ResultSpec, unreadable};
 use crate::encoding::RenamedField;
 use crate::error::{LockError, Private, Reentry};
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
-use crate::once::record::{CachedValue, PendingResult, ResultSpec, unreadable};
 use crate::options::{CallOptions, MAX_DURATION};
 use crate::telemetry::redaction::unless_redacted;
 

@@ -2,6 +2,7 @@
 
 #[cfg(feature = "once")]
 mod cached_result;
+pub(crate) mod candidate;
 pub(crate) mod holder_stream;
 #[cfg(test)]
 pub(crate) mod mock_backend;

@@ -6,13 +6,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
+use crate::backend::result_record::{Fingerprint, Function, ResultSpec};
 use crate::call::annotated::{BodyOutput, Call};
 use crate::call::attribute::Attribute;
 use crate::call::return_type::Fallible;
 use crate::encoding::unread::{FindRenamed, renamed_field};
 use crate::encoding::{self, EncodingError, ReadBack, Value};
 use crate::once::ResultCodec;
-use crate::once::record::{Fingerprint, Function, ResultSpec};
 
 /// A value that can be cached. Every type with `Serialize` and `DeserializeOwned` implements this;
 /// the trait exists for its error message.

@@ -1,7 +1,6 @@
 //! Cached results (`once`): a call that succeeded does not run again until its result expires.
 
 pub(crate) mod attribute;
-pub(crate) mod record;
 mod request;
 
 use std::sync::atomic::Ordering;
@@ -10,6 +9,7 @@ use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
 
 use crate::backend::RecordKind;
+use crate::backend::result_record::ReadResult;
 use crate::encoding::unread::FindRenamed;
 use crate::encoding::{EncodingError, ReadBack};
 use crate::error::LockError;
@@ -17,7 +17,6 @@ use crate::hold::body::Body;
 use crate::key::Key;
 use crate::lease::Lease;
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
-use crate::once::record::ReadResult;
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates this value, so that a
 /// return type that cannot be cached causes a single compile error, which points at that type.

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use super::attribute::result_codec;
-use super::record::{Fingerprinted, ResultSpec};
+use crate::backend::result_record::{Fingerprinted, ResultSpec};
 use crate::error::LockError;
 use crate::hold::body::Body;
 use crate::request::LockRequest;

@@ -30,7 +30,7 @@
 //! | `n + 4` | an operator's request, which also holds if an attempt is just beginning |
 
 use crate::backend::{NewRecord, Record, RecordKind};
-use crate::error_text::storable;
+use crate::error::user_text::storable;
 
 /// What each change adds to the number of the record. See the table above.
 const END_STEP: u64 = 1;

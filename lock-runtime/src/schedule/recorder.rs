@@ -19,14 +19,14 @@ use crate::backend::{
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
-use crate::candidate::Candidate;
 use crate::context::ManagerContext;
 use crate::context::warnings::Warning;
 use crate::duration::millis;
 use crate::error::LockError;
-use crate::error_text::storable;
+use crate::error::user_text::storable;
 use crate::hold::Hold;
 use crate::key::Key;
+use crate::manager::candidate::Candidate;
 use crate::options::CallOptions;
 use crate::telemetry;
 use crate::telemetry::metrics::OverdueGauge;

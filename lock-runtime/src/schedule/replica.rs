@@ -41,13 +41,13 @@ use super::recorder::Recorder;
 use super::ticks::{InvalidTicks, Ticks};
 use crate::backend::{Coverage, Subscription};
 use crate::background::clock::BootInstant;
-use crate::candidate::{Candidate, until_shutdown};
+use crate::error::user_text::with_sources;
 use crate::error::{LockError, LostReason};
-use crate::error_text::with_sources;
 use crate::hold::Hold;
 use crate::hold::body::Body;
 use crate::hold::refusals::may_have_stopped_run;
 use crate::lease::handle::LeaseHandle;
+use crate::manager::candidate::{Candidate, until_shutdown};
 use crate::options::{CallOptions, Caller, STANDBY_INTERVAL, check_retry_delay};
 
 /// The limits of the interval at which a replica polls for the lock, unless it will be told when

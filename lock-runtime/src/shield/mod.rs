@@ -2,7 +2,6 @@
 
 #[cfg(feature = "tower")]
 pub(crate) mod layer;
-pub(crate) mod scope;
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -16,9 +15,9 @@ use tokio::time::timeout;
 use tracing::instrument::WithSubscriber;
 use tracing::{Dispatch, Instrument, Span, dispatcher, warn};
 
-use self::scope::Scope;
 use crate::duration::millis;
 use crate::hold::ambient::{self, Ambient, Captured};
+use crate::lease::shield_scope::Scope;
 
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 

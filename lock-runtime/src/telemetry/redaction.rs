@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::LockError;
-use crate::error_text::with_sources;
+use crate::error::user_text::with_sources;
 use crate::key::Key;
 
 /// True once any manager of this process has `redact_keys`.

@@ -8,12 +8,12 @@ use serde_json::value::RawValue;
 
 use crate::backend::postgres::json;
 use crate::backend::postgres::lock_requests::StoreResult;
+use crate::backend::result_record::PendingResult;
 use crate::encoding::encode;
 use crate::error::LockError;
 use crate::hold::nesting::current;
 use crate::key::Key;
 use crate::lease::Lease;
-use crate::once::record::PendingResult;
 
 /// Lets your PostgreSQL transaction commit only if no other holder has taken over the lock. A `Tie`
 /// holds the parameter of the statement [`Tie::SQL`]. With sqlx, use `TiedTransaction` instead.

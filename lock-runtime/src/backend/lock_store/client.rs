@@ -11,7 +11,7 @@ use crate::backend::{
     Applied, Away, BackendError, BackendErrorKind, BackendResult, BoxFuture, REPLY_TIMEOUT, deadline, runtime_ended,
 };
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
-use crate::error_text::with_sources;
+use crate::error::user_text::with_sources;
 use crate::fence::Fence;
 use crate::store::{LockRecord, LockStore, Ownership, Page, StoreError};
 
@@ -166,7 +166,7 @@ pub(super) fn panicked(error: JoinError) -> BackendError {
     let payload = error.try_into_panic().ok();
     let message = payload
         .as_deref()
-        .and_then(crate::error_text::panic_message)
+        .and_then(crate::error::user_text::panic_message)
         .unwrap_or("no message");
     failed(StoreError::retryable(format!("the lock store panicked: {message}")))
 }

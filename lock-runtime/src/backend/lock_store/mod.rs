@@ -27,8 +27,8 @@ pub(crate) use self::client::DynStore;
 use self::key_state::{KeyState, KeyStates};
 use self::release::Release;
 use self::thread::StoreThread;
+use super::net::settings::BackendSettings;
 use super::release_retries::ReleaseRetries;
-use super::settings::BackendSettings;
 use super::wake_subscribers::Notifier;
 use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,

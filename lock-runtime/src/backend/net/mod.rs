@@ -2,6 +2,7 @@
 
 pub(crate) mod credentials;
 pub(crate) mod resolver;
+pub(crate) mod settings;
 pub(crate) mod socket;
 #[cfg_attr(
     not(feature = "__simulation"),

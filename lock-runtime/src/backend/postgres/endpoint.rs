@@ -22,10 +22,10 @@ use super::ssl_mode::{Encryption, Handshake, SharedEncryption, TlsSettings};
 use super::statement_limit::{Limited, StatementLimit};
 use crate::backend::net::credentials::{Credentials, Login};
 use crate::backend::net::resolver::Resolver;
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::crypto_provider;
-use crate::backend::settings::BackendSettings;
 use crate::backend::{Away, BackendError, BackendErrorKind, BackendResult, BoxFuture, with_cause};
 use crate::error::LockError;
 

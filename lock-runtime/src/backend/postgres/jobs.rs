@@ -241,8 +241,8 @@ mod tests {
     use super::*;
     use crate::backend::cleanup::Server;
     use crate::backend::jobs::tests::{StoreFixture, conformance};
+    use crate::backend::net::settings::BackendSettings;
     use crate::backend::postgres::PostgresBackend;
-    use crate::backend::settings::BackendSettings;
     use crate::background::runtime::BackgroundRuntime;
 
     conformance!(fixture, remote);

@@ -59,8 +59,8 @@ use self::pool::{Kind, PendingReply, Pool};
 use self::statements::Encoded;
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::net::credentials::Credentials;
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::release_retries::ReleaseRetries;
-use crate::backend::settings::BackendSettings;
 use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
     BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordBackend,

@@ -68,9 +68,9 @@ use self::key_names::KeyNames;
 use self::scripts::RAISE_STREAM;
 use self::server_check::HealthChecked;
 use self::subscriptions::{ChannelSubscription, Subscriptions};
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::posted::{InFlight, Post};
 use crate::backend::release_retries::ReleaseRetries;
-use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, Away, Backend, BackendError, BackendFuture, BackendResult, BoxFuture, Capabilities,
     Claim, Release, Released, Renewals, Renewed, SubscribeTo, Subscription, cleanup, renewed_together, retry_transient,

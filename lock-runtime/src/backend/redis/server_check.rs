@@ -22,7 +22,7 @@ use super::durability::Durability;
 use super::key_names::KeyNames;
 use super::reply::{text, unexpected};
 use super::scripts::{DELETE_PROBES, RENEW};
-use crate::backend::settings::BackendSettings;
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::{Applied, Away, BackendError, BackendFuture, BackendResult, BoxFuture, Cause};
 use crate::background::join_all::join_all;
 use crate::background::random::random_id;

@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use super::differences::{self, Differences};
 use super::{KEY, LONG, TIMEOUT, until};
-use crate::backend::settings::BackendSettings;
-use crate::backend::url::{BackendAddress, open};
+use crate::backend::choice::url::{BackendAddress, open};
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Backend, Capabilities, Claim, Coverage, HeldLock, Notification, OwnerToken,
     QueueRequest, Release, Released, SubscribeTo, Subscription, Successor, WaitsFor,

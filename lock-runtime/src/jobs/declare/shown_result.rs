@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt::{Debug, Display};
 use std::ops::Deref;
 
-use crate::error_text::with_sources;
+use crate::error::user_text::with_sources;
 
 /// Converts a function's output to `Result<(), String>`. An error is formatted with its causes if
 /// possible, otherwise with `Display`, otherwise with `Debug`, otherwise as its type name.

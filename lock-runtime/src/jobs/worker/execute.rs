@@ -15,7 +15,7 @@ use super::telemetry;
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
 use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
-use crate::error_text::{panic_message, storable};
+use crate::error::user_text::{panic_message, storable};
 use crate::hold::ambient::Ambient;
 use crate::jobs::declare::arguments::{Stored, Unreadable};
 use crate::jobs::declare::payload::{Payload, Undecodable};

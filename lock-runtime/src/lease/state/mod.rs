@@ -39,8 +39,8 @@ use crate::context::warnings::Warning;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::Key;
+use crate::lease::shield_scope::ShieldToken;
 use crate::options::LeaseOptions;
-use crate::shield::scope::ShieldToken;
 use crate::sync::Mutex;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldMetrics;
@@ -73,7 +73,7 @@ pub(crate) struct LeaseInner {
     /// Holds the body's result until it is cached. A call with `once` sets this field before its
     /// body starts.
     #[cfg(feature = "once")]
-    pub(crate) result: OnceLock<Box<crate::once::record::PendingResult>>,
+    pub(crate) result: OnceLock<Box<crate::backend::result_record::PendingResult>>,
     /// Cancelled when the first release has ended. Only a lease with `hold_at_least` has this
     /// token, because no other is released twice.
     pub(crate) first_release: Option<CancellationToken>,
@@ -542,10 +542,10 @@ impl LeaseInner {
     }
 
     /// Returns the result that a tied transaction has stored, if the server has confirmed that.
-    pub(crate) fn committed_result(&self) -> Option<crate::once::record::CachedValue> {
+    pub(crate) fn committed_result(&self) -> Option<crate::backend::result_record::CachedValue> {
         let json = self.result.get()?.committed.get()?.clone();
         let key = self.key().clone();
-        Some(crate::once::record::CachedValue { key, json })
+        Some(crate::backend::result_record::CachedValue { key, json })
     }
 }
 

@@ -154,7 +154,9 @@ impl<S: LockStore> Client<S> {
 
 pub(super) async fn request<T>(method: &str, request: impl Future<Output = Result<T, StoreError>>) -> Verdict<T> {
     match timeout(REQUEST_TIMEOUT, request).await {
-        Ok(reply) => reply.map_err(|error| format!("`{method}` failed: {}", crate::error_text::with_sources(&error))),
+        Ok(reply) => {
+            reply.map_err(|error| format!("`{method}` failed: {}", crate::error::user_text::with_sources(&error)))
+        }
         Err(_) => Err(format!("`{method}` did not return within {REQUEST_TIMEOUT:?}")),
     }
 }

@@ -7,8 +7,8 @@ use url::Url;
 
 use super::sqlx::postgres::PgConnectOptions;
 use super::sqlx::{ConnectOptions, PgPool};
+use crate::backend::choice::url::PoolAddress;
 use crate::backend::net::credentials::Credentials;
-use crate::backend::url::PoolAddress;
 use crate::builder::sqlx_pool::SqlxPool;
 
 impl SqlxPool for PgPool {

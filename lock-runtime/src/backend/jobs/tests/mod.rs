@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::backend::Backend;
-use crate::backend::job_backends::job_backend;
+use crate::backend::choice::job_backends::job_backend;
 use crate::backend::jobs::{
     DueTime, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobResult, JobState, LeaseJobsRequest,
     LeasedJob, LeasedJobs, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, SettleReply, Settlement,

@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{CURRENT, Connection, Installed, SCHEMA, Schema};
 use crate::LockManager;
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::postgres::endpoint::Endpoint;
-use crate::backend::settings::BackendSettings;
 use crate::jobs::tests::{Log, ship};
 use crate::jobs::{JobOutcome, Outcome};
 use crate::postgres::Tie;

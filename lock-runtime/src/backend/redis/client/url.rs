@@ -9,7 +9,7 @@ use url::{Host, Url};
 
 use super::endpoint::{Address, Endpoint, NamedBy};
 use super::error::{add_address, is_login_refused, redis_error};
-use crate::backend::settings::BackendSettings;
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, Cause, invalid};
 use crate::error::LockError;
 

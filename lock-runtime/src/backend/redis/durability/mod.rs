@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::client::endpoint::Endpoint;
 use super::client::server_info::ServerInfo;
-use crate::backend::settings::BackendSettings;
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::{BackendError, BackendResult};
 
 /// Shared by all nodes of a cluster.

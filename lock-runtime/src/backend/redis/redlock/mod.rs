@@ -80,12 +80,12 @@ use self::fence_proposer::FenceProposals;
 use self::restart_guard::RestartGuard;
 use self::servers::{Health, QuorumServers};
 use self::subscription::QuorumSubscription;
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::endpoint::Endpoint;
 use crate::backend::redis::client::url::{self, endpoint};
 use crate::backend::redis::server_check::is_fatal;
 use crate::backend::release_retries::ReleaseRetries;
-use crate::backend::settings::BackendSettings;
 use crate::backend::wake_subscribers::Notifier;
 use crate::backend::{
     AcquireRequest, Acquired, Applied, Away, Backend, BackendError, BackendErrorKind, BackendFuture, BoxFuture,

@@ -22,6 +22,7 @@ use futures_util::future::{try_join, try_join_all};
 use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd, pipe};
 use tokio::time::{Instant, timeout};
 
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::endpoint::{Endpoint, ServerLocator};
 use crate::backend::redis::client::error::classify;
@@ -30,7 +31,6 @@ use crate::backend::redis::client::server_info::ServerInfo;
 use crate::backend::redis::key_names::KeyNames;
 use crate::backend::redis::millis;
 use crate::backend::redis::scripts::RAISE_FENCE;
-use crate::backend::settings::BackendSettings;
 use crate::backend::{Away, BackendError, BackendFuture, BackendResult, Cause};
 use crate::background::join_all::join_all;
 use crate::sync::Mutex;

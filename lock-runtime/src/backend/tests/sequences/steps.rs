@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::timeout;
 
+use crate::backend::result_record::NewResult;
 use crate::backend::tests::{Caller, Fixture, LONG, TIMEOUT};
 use crate::backend::{Acquired, AfterRelease, Released, StoreResult, WaitsFor};
-use crate::once::record::NewResult;
 use crate::options::LockMode;
 
 /// Calls are numbered from 0, in the order in which they begin.

@@ -24,7 +24,7 @@ use super::error::{classify, is_login_refused, no_reply};
 use super::multiplexer::Multiplexer;
 use super::reply::{text, unexpected};
 use super::url::{self, Sentinel};
-use crate::backend::settings::BackendSettings;
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::{
     Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, Cause, REPLY_TIMEOUT, invalid,
 };

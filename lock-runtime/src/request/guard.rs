@@ -8,7 +8,7 @@ use crate::hold::ambient;
 use crate::lease::Lease;
 use crate::lease::handle::LeaseHandle;
 use crate::lease::release::ReleaseOutcome;
-use crate::shield::scope::ShieldToken;
+use crate::lease::shield_scope::ShieldToken;
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
 ///

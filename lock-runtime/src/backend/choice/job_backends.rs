@@ -7,13 +7,13 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use super::capabilities::{Capabilities, require};
-use super::jobs::JobBackend;
-use super::memory::jobs::MemoryJobBackend;
+use crate::backend::capabilities::{Capabilities, require};
+use crate::backend::jobs::JobBackend;
+use crate::backend::memory::jobs::MemoryJobBackend;
 #[cfg(feature = "postgres")]
-use super::postgres::jobs::PostgresJobBackend;
+use crate::backend::postgres::jobs::PostgresJobBackend;
 #[cfg(feature = "redis")]
-use super::redis::jobs::RedisJobBackend;
+use crate::backend::redis::jobs::RedisJobBackend;
 use crate::error::LockError;
 use crate::key::Key;
 

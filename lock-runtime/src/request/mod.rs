@@ -1,17 +1,19 @@
 //! `LockRequest`: acquires locks without the attribute macro.
 
+pub(crate) mod guard;
+
 use std::future::Future;
 use std::panic::Location;
 use std::time::Duration;
 
+#[cfg(feature = "once")]
+use crate::backend::result_record::Fingerprint;
 use crate::error::LockError;
-use crate::guard::LockGuard;
 use crate::hold;
 use crate::key::{Key, Keys};
 use crate::manager::LockManager;
-#[cfg(feature = "once")]
-use crate::once::record::Fingerprint;
 use crate::options::CallOptions;
+use crate::request::guard::LockGuard;
 
 /// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]).
 ///

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use url::Url;
 
-use super::lock_store::{DynStore, LockStoreBackend};
-use super::memory::MemoryBackend;
-use super::net::url::{check_login, parse};
+use crate::backend::lock_store::{DynStore, LockStoreBackend};
+use crate::backend::memory::MemoryBackend;
+use crate::backend::net::settings::BackendSettings;
+use crate::backend::net::url::{check_login, parse};
 #[cfg(feature = "redlock")]
-use super::redis::redlock::RedlockBackend;
+use crate::backend::redis::redlock::RedlockBackend;
 #[cfg(feature = "redis")]
-use super::redis::{RedisBackend, client::host_list::HostList};
-use super::settings::BackendSettings;
-use super::{Backend, invalid};
+use crate::backend::redis::{RedisBackend, client::host_list::HostList};
+use crate::backend::{Backend, invalid};
 use crate::background::clock::ClockSource;
 use crate::error::LockError;
 
@@ -78,7 +78,10 @@ impl StoreAddress {
 /// The URL of an sqlx pool's database, and the pool's login.
 #[cfg(feature = "__sqlx")]
 #[derive(Clone)]
-pub struct PoolAddress(pub(crate) String, pub(crate) super::net::credentials::Credentials);
+pub struct PoolAddress(
+    pub(crate) String,
+    pub(crate) crate::backend::net::credentials::Credentials,
+);
 
 /// Creates the backend, without connecting.
 ///
@@ -106,23 +109,22 @@ pub(crate) fn open(
         let reason = "only a `postgres://` backend supports this option; leave it out";
         return Err(LockError::invalid_option(None, "notifications_url", reason));
     }
-    let backend = match address {
-        BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
-        BackendAddress::Store(StoreAddress { store, open }) => open(Arc::clone(store), settings)?,
-        #[cfg(feature = "__sqlx")]
-        BackendAddress::SqlxPool(PoolAddress(url, login)) => Arc::new(super::postgres::PostgresBackend::new(
-            url,
-            Some(login.clone()),
-            settings,
-        )?),
-        #[cfg(feature = "redlock")]
-        BackendAddress::Redlock(urls) => {
-            let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();
-            Arc::new(RedlockBackend::new(&urls?, settings)?)
-        }
-        #[cfg(not(feature = "redlock"))]
-        BackendAddress::Redlock(_) => return Err(missing_feature("Redlock", "redlock")),
-    };
+    let backend =
+        match address {
+            BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
+            BackendAddress::Store(StoreAddress { store, open }) => open(Arc::clone(store), settings)?,
+            #[cfg(feature = "__sqlx")]
+            BackendAddress::SqlxPool(PoolAddress(url, login)) => Arc::new(
+                crate::backend::postgres::PostgresBackend::new(url, Some(login.clone()), settings)?,
+            ),
+            #[cfg(feature = "redlock")]
+            BackendAddress::Redlock(urls) => {
+                let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();
+                Arc::new(RedlockBackend::new(&urls?, settings)?)
+            }
+            #[cfg(not(feature = "redlock"))]
+            BackendAddress::Redlock(_) => return Err(missing_feature("Redlock", "redlock")),
+        };
     let is_in_process = matches!(address, BackendAddress::Url(url) if url.starts_with("memory:"));
     let clock_source = match (&settings.network, is_in_process) {
         (Some(_), _) => ClockSource::Simulated,
@@ -181,7 +183,9 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
         #[cfg(not(feature = "redlock"))]
         "redlock" => Err(missing_feature("Redlock", "redlock")),
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => Ok(Arc::new(super::postgres::PostgresBackend::new(url, None, settings)?)),
+        "postgres" | "postgresql" => Ok(Arc::new(crate::backend::postgres::PostgresBackend::new(
+            url, None, settings,
+        )?)),
         #[cfg(not(feature = "postgres"))]
         "postgres" | "postgresql" => Err(missing_feature("PostgreSQL", "postgres")),
         #[cfg(not(feature = "redis"))]

@@ -3,10 +3,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::net::credentials::Credentials;
-use super::net::resolver::Resolver;
-use super::net::stream::Network;
-use super::net::tls::{Tls, TlsClient};
+use super::credentials::Credentials;
+use super::resolver::Resolver;
+use super::stream::Network;
+use super::tls::{Tls, TlsClient};
 use crate::error::LockError;
 use crate::options::DEFAULT_TTL;
 
@@ -73,7 +73,12 @@ impl BackendSettings {
         let check_durability = match value {
             "true" => self.check_durability,
             "false" => false,
-            _ => return Err(super::invalid("query", "`check_durability` must be `true` or `false`")),
+            _ => {
+                return Err(crate::backend::invalid(
+                    "query",
+                    "`check_durability` must be `true` or `false`",
+                ));
+            }
         };
         Ok(Self {
             check_durability,

@@ -21,7 +21,7 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    pub(super) fn new(outer: Option<Arc<Self>>) -> Arc<Self> {
+    pub(crate) fn new(outer: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(Self {
             outer,
             tokens: AtomicUsize::new(0),
@@ -31,15 +31,15 @@ impl Scope {
         })
     }
 
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.tokens.load(Ordering::Acquire) == 0
     }
 
-    pub(super) fn detach(&self) {
+    pub(crate) fn detach(&self) {
         self.is_detached.store(true, Ordering::Release);
     }
 
-    pub(super) fn record_limit(&self) {
+    pub(crate) fn record_limit(&self) {
         self.has_reached_limit.store(true, Ordering::Release);
     }
 
@@ -49,7 +49,7 @@ impl Scope {
             .any(|scope| scope.has_reached_limit.load(Ordering::Acquire))
     }
 
-    pub(super) fn poll_idle(&self, context: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_idle(&self, context: &Context<'_>) -> Poll<()> {
         self.waker.register(context.waker());
         if self.is_idle() { Poll::Ready(()) } else { Poll::Pending }
     }

@@ -1,4 +1,4 @@
-//! Validates keys. This is separate from `key` to avoid an import cycle with `error`.
+//! Finds out whether a key is invalid, and says why.
 
 use crate::error::LockError;
 use crate::key::{Key, Keys, RESERVED_PREFIX};

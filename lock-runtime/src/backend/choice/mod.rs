@@ -1,0 +1,5 @@
+//! The only code that names every backend.
+
+#[cfg(feature = "queue")]
+pub(crate) mod job_backends;
+pub(crate) mod url;
