@@ -33,6 +33,17 @@
 //! | [`COMPENSATION_DROP_TIMEOUT`] | 0.25 s | `Closed` | the leases of compensations are released |
 //! | [`CLEANUP_TIMEOUT`] | 4.5 s | `Stopping` | the background thread stops |
 //!
+//! A worker can also stop while its manager goes on, so it has limits of its own. In a shutdown,
+//! those above end it sooner.
+//!
+//! | limit | time | counted from | what happens then |
+//! | --- | --- | --- | --- |
+//! | its `grace` | the worker's | its stop | its jobs are stopped |
+//! | `WORKER_COMPENSATION_TIMEOUT` | 5 s | then | the tasks of its jobs are aborted |
+//! | `WORKER_STEP_TIMEOUT` | 2 s | then | it stops waiting for a job that blocks its thread |
+//! | `WORKER_STEP_TIMEOUT` | 2 s | then | it stops waiting for the outcomes to be stored |
+//! | `SIGN_OFF_TIMEOUT` | 1 s | its last poll | it stops telling the server that it has left |
+//!
 //! Work that begins beside a shutdown first takes a token, and then checks the phase. A shutdown
 //! first sets the phase, and then looks at the tokens. So at least one of them sees the other.
 
@@ -56,6 +67,13 @@ pub(crate) const COMPENSATION_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const COMPENSATION_DROP_TIMEOUT: Duration = Duration::from_millis(250);
 /// Must stay below the documented 5 s. Any remaining locks expire with their ttl.
 pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_millis(4_500);
+/// For the jobs that end by themselves, such as those that compensate.
+#[cfg(feature = "queue")]
+pub(crate) const WORKER_COMPENSATION_TIMEOUT: Duration = Duration::from_secs(5);
+#[cfg(feature = "queue")]
+pub(crate) const WORKER_STEP_TIMEOUT: Duration = Duration::from_secs(2);
+#[cfg(feature = "queue")]
+pub(crate) const SIGN_OFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The shutdown state of one manager.
 pub(crate) struct Shutdown {

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use super::attempts::Circumstances;
 use super::job_lease::JobLease;
 use super::slots::{Slot, Slots};
 use crate::backend::jobs::{JobResult, LeasedJob, SettleReply};
@@ -329,7 +330,7 @@ impl Admission {
         }
     }
 
-    pub(super) fn is_worker_stopping(&self) -> bool {
+    fn is_worker_stopping(&self) -> bool {
         self.lease.is_worker_stopping() || self.manager.0.context.is_closed_to(Caller::Outside)
     }
 
@@ -389,18 +390,16 @@ impl Admission {
         self.run()?.loss()
     }
 
-    /// Returns true if a shutdown may have stopped the body, or made it fail.
-    pub(super) fn was_shut_down(&self) -> bool {
-        let lock = self.run().map(|run| run.lock);
-        may_have_stopped_run(&self.manager.0.context, lock.as_ref(), self.loss())
-    }
-
-    pub(super) fn was_interrupted(&self) -> bool {
-        self.loss() == Some(LostReason::Shutdown) && !self.lease.has_succeeded()
-    }
-
-    pub(super) fn has_permanent_error(&self) -> bool {
-        self.run().is_some_and(|run| run.has_permanent_error)
+    pub(super) fn circumstances(&self) -> Circumstances {
+        let run = self.run();
+        let loss = run.as_ref().and_then(Run::loss);
+        let lock = run.as_ref().map(|run| &run.lock);
+        Circumstances {
+            is_worker_stopping: self.is_worker_stopping(),
+            was_interrupted: loss == Some(LostReason::Shutdown) && !self.lease.has_succeeded(),
+            may_be_due_to_shutdown: may_have_stopped_run(&self.manager.0.context, lock, loss),
+            has_permanent_error: run.is_some_and(|run| run.has_permanent_error),
+        }
     }
 
     /// Stores the result. The slot is free as soon as that is on its way, so that the worker's next

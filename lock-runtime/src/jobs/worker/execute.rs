@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::admission::{Admission, with_jitter};
+use super::attempts::{Ending, Verdict, decide};
 use super::report::Recorder;
 use super::telemetry;
 use crate::backend::jobs::{JobResult, LeasedJob, MAX_UNSUPPORTED_TIME, retry_delay};
@@ -165,24 +166,59 @@ async fn run_function(context: &WorkerContext, admission: &Arc<Admission>, paylo
         ..Ambient::default()
     };
     let running = ambient.scope((function.run)(job_run.clone()));
-    let result = match AssertUnwindSafe(running).catch_unwind().await {
-        Ok(()) => JobResult::of(job_run.take_report(), context, path, admission),
-        Err(panic) => JobResult::again(
-            FailureReason::Panicked,
-            job,
-            panic_message(&*panic).unwrap_or(NO_MESSAGE),
-        ),
+    let (ending, cause, error) = match AssertUnwindSafe(running).catch_unwind().await {
+        Err(panic) => {
+            let message = panic_message(&*panic).unwrap_or(NO_MESSAGE);
+            (Ending::Failed, FailureReason::Panicked, message.to_owned())
+        }
+        Ok(()) => match job_run.take_report() {
+            Some(RunReport::Returned(result)) => return result,
+            Some(RunReport::Unreadable(unreadable)) if !context.supports(&job.payload) => {
+                context.report_unsupported(path, job, &unreadable.reason);
+                return JobResult::unsupported(unreadable.cause, &unreadable.reason);
+            }
+            // The run could not deserialize the arguments, but `supports` now can. Count a failed
+            // attempt instead of reporting the job as unsupported. Otherwise this worker would find
+            // that it supports the job, and could lease it again forever.
+            Some(RunReport::Unreadable(unreadable)) => (Ending::Failed, FailureReason::Exhausted, unreadable.reason),
+            Some(RunReport::Ended(Ok(()))) => (Ending::Succeeded, FailureReason::Failed, String::new()),
+            Some(RunReport::Ended(Err(error))) => (Ending::Failed, FailureReason::Failed, error),
+            Some(RunReport::Refused(error)) => (
+                ending_of_refusal(&error, job),
+                FailureReason::Refused,
+                error.to_string(),
+            ),
+            Some(RunReport::Lost(reason)) => {
+                let error = format!("the lease on the job's lock was lost ({reason})");
+                (Ending::Failed, FailureReason::Exhausted, error)
+            }
+            None => {
+                let error = "the job's function ended without a result".to_owned();
+                (Ending::Failed, FailureReason::Failed, error)
+            }
+        },
     };
-    match result {
-        // The shutdown may be the cause of an error or a panic.
-        JobResult::Retry { error, .. } if admission.was_shut_down() => {
-            telemetry::failed_in_shutdown(&context.manager.0.context, job, &error);
+    match decide(ending, admission.circumstances()) {
+        Verdict::Done => JobResult::Done,
+        Verdict::UseAttempt => JobResult::again(cause, job, &error),
+        Verdict::Dead => JobResult::dead(cause, &error),
+        Verdict::Postpone => JobResult::postponed(job, &error),
+        Verdict::HandBack => {
+            if let Ending::Failed = ending {
+                telemetry::failed_in_shutdown(&context.manager.0.context, job, &storable(&error));
+            }
             JobResult::HandedBack
         }
-        // Only the compensation has succeeded.
-        JobResult::Done if admission.was_interrupted() => JobResult::HandedBack,
-        JobResult::Retry { cause, error, .. } if admission.has_permanent_error() => JobResult::Dead { cause, error },
-        result => result,
+    }
+}
+
+fn ending_of_refusal(error: &LockError, job: &LeasedJob) -> Ending {
+    match error {
+        error if error.is_unavailable() || error.is_lost() => Ending::Hindered,
+        // Postpone the job until it is `MAX_UNSUPPORTED_TIME` old: a worker with another version or
+        // configuration may accept the option.
+        LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Ending::Hindered,
+        _ => Ending::Refused,
     }
 }
 
@@ -206,10 +242,10 @@ impl JobResult {
     }
 
     /// Reschedules a job whose body did not start, without using up an attempt.
-    fn postponed(job: &LeasedJob, error: &LockError) -> Self {
+    fn postponed(job: &LeasedJob, error: &str) -> Self {
         Self::Postponed {
             delay: with_jitter(retry_delay(job.delay, job.attempts_made).min(MAX_OUTAGE_DELAY)),
-            error: Some(storable(&error.to_string())),
+            error: Some(storable(error)),
         }
     }
 
@@ -220,43 +256,6 @@ impl JobResult {
             delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
             cause: cause.name().to_owned(),
             error: storable(error),
-        }
-    }
-
-    fn of(report: Option<RunReport>, context: &WorkerContext, function: &str, admission: &Admission) -> Self {
-        let job = &admission.job;
-        match report {
-            Some(RunReport::Ended(Ok(()))) => Self::Done,
-            Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // The run could not deserialize the arguments, but `supports` now can. Count a failed
-            // attempt instead of reporting the job as unsupported. Otherwise this worker would find
-            // that it supports the job, and could lease it again forever.
-            Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
-                Self::again(FailureReason::Exhausted, job, &unreadable.reason)
-            }
-            Some(RunReport::Unreadable(unreadable)) => {
-                context.report_unsupported(function, job, &unreadable.reason);
-                Self::unsupported(unreadable.cause, &unreadable.reason)
-            }
-            Some(RunReport::Returned(result)) => result,
-            Some(RunReport::Refused(_)) if admission.is_worker_stopping() => Self::HandedBack,
-            Some(RunReport::Refused(error)) => Self::refused(&error, job),
-            Some(RunReport::Lost(reason)) => Self::again(
-                FailureReason::Exhausted,
-                job,
-                &format!("the lease on the job's lock was lost ({reason})"),
-            ),
-            None => Self::again(FailureReason::Failed, job, "the job's function ended without a result"),
-        }
-    }
-
-    fn refused(error: &LockError, job: &LeasedJob) -> Self {
-        match error {
-            error if error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
-            // Postpone the job until it is `MAX_UNSUPPORTED_TIME` old: a worker with another
-            // version or configuration may accept the option.
-            LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
-            error => Self::dead(FailureReason::Refused, &error.to_string()),
         }
     }
 }

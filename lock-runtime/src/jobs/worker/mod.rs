@@ -22,6 +22,7 @@
 //! all calls that waited by then. Its first try passes no waiter.
 
 mod admission;
+mod attempts;
 mod execute;
 mod idle;
 mod job_lease;

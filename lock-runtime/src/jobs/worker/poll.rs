@@ -26,7 +26,7 @@ use crate::background::backoff::doubling_delays;
 use crate::background::random::random_id;
 use crate::background::runtime::boxed;
 use crate::context::outage::log::{FailingOperation, FailureGuard};
-use crate::context::shutdown::ShutdownPhase;
+use crate::context::shutdown::{SIGN_OFF_TIMEOUT, ShutdownPhase, WORKER_COMPENSATION_TIMEOUT, WORKER_STEP_TIMEOUT};
 use crate::jobs::client::JobClient;
 use crate::options::STANDBY_INTERVAL;
 
@@ -41,12 +41,6 @@ const FULL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum delay after a poll that leased no job. Without it, a burst of notifications about
 /// jobs that are not due yet would cause a burst of polls.
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
-/// The timeout for each step of stopping a worker: aborting bodies, and storing results.
-const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-const SIGN_OFF_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the jobs that end by themselves, such as those that compensate, may take after the
-/// grace period.
-const COMPENSATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of a `Worker`.
 pub(super) struct Settings {
@@ -120,7 +114,7 @@ pub(super) async fn run_until<F: Future>(settings: Settings, context: Arc<Worker
         }
     };
     tokio::join!(discard_polls, finish_jobs);
-    let unsettled = leases.wait_settled(LAST_REQUEST_TIMEOUT).await;
+    let unsettled = leases.wait_settled(WORKER_STEP_TIMEOUT).await;
     if !unsettled.is_empty() {
         let job_ids = Vec::from_iter(unsettled.iter().map(ToString::to_string)).join(" ");
         tracing::warn!(
@@ -150,13 +144,13 @@ async fn stop_jobs(running: &mut JoinSet<()>, tasks: Vec<(Weak<Admission>, Abort
             task.abort();
         }
     }
-    if must_wait && timeout(COMPENSATION_TIMEOUT, join_all(running)).await.is_err() {
+    if must_wait && timeout(WORKER_COMPENSATION_TIMEOUT, join_all(running)).await.is_err() {
         tracing::warn!(
-            "a job or its compensation was cancelled, because it had not ended {COMPENSATION_TIMEOUT:?} after the \
-             grace period"
+            "a job or its compensation was cancelled, because it had not ended {WORKER_COMPENSATION_TIMEOUT:?} \
+             after the grace period"
         );
     }
-    if timeout(LAST_REQUEST_TIMEOUT, running.shutdown()).await.is_err() {
+    if timeout(WORKER_STEP_TIMEOUT, running.shutdown()).await.is_err() {
         tracing::warn!("a job is blocking its thread and cannot be cancelled; the job may run again");
     }
 }
