@@ -1,6 +1,7 @@
 //! Retries releases in the background until a server confirms them.
 
 use std::collections::VecDeque;
+use std::iter::{once, repeat};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use super::{
     runtime_ended,
 };
 use crate::background::backoff::doubling_delays;
+use crate::background::clock::BootInstant;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::background::thread_exit;
 use crate::sync::Mutex;
@@ -196,7 +198,7 @@ impl ReleaseRetries {
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
-        mut next: Try,
+        first: Try,
         after: AfterRelease,
         ttl: Duration,
         resend_for: Duration,
@@ -213,54 +215,27 @@ impl ReleaseRetries {
         let mut in_progress = Some(thread_exit::begin_release());
         let task = async move {
             let clock = background.clock;
-            let started = clock.now();
-            let mut deadline = started.plus(ttl);
-            let mut has_reply = false;
-            for delay in doubling_delays() {
-                let permit = tokio::select! {
-                    biased;
-                    () = std::future::ready(()), if next == Try::First => None,
-                    () = retries.0.last_call.cancelled() => None,
-                    permit = retries.0.retry_permits.0.acquire() => permit.ok(),
+            let last_call = &retries.0.last_call;
+            let mut plan = Plan::new(clock.now(), ttl, resend_for);
+            let tries = once(first).chain(repeat(Try::Retry));
+            for (kind, delay) in tries.zip(doubling_delays()) {
+                let permit = match kind {
+                    Try::First => None,
+                    Try::Retry => last_call.run_until_cancelled(retries.0.retry_permits.0.acquire()).await,
                 };
-                next = Try::Retry;
                 // Read `is_last` before the send, not after it. If a shutdown cancels `last_call`
                 // during this send, the loop then still makes one more attempt.
-                let is_last = retries.0.last_call.is_cancelled();
+                let is_last = last_call.is_cancelled();
                 let sent = clock.now();
-                let reply = send(after.later(sent.since(started)), REPLY_TIMEOUT).await;
+                let reply = send(after.later(sent.since(plan.started)), REPLY_TIMEOUT).await;
                 drop(permit);
                 drop(in_progress.take());
                 let now = clock.now();
-                // `WrongType` counts as a confirmed release, because a Redis key of another type
-                // holds no lock.
-                let is_confirmed = match reply {
-                    Ok(_) => true,
-                    Err(failure) => failure.kind == BackendErrorKind::WrongType,
-                };
-                if is_confirmed && !has_reply {
-                    has_reply = true;
-                    deadline = deadline.min(now.plus(resend_for));
-                }
-                // Extend `deadline` if this release timed out and none has been confirmed yet: the
-                // server may be hanging. A non-zero `resend_for` means that an acquire may still be
-                // on its way. The server could run it when it resumes, so the retries must last
-                // until then.
-                if !has_reply && !resend_for.is_zero() && now.since(sent) >= RESULT_TIMEOUT {
-                    deadline = deadline.max(now.plus(LATE_REQUEST_PERIOD).min(started.plus(MAX_HANG)));
-                }
-                debug_assert!(
-                    deadline <= started.plus(ttl.max(MAX_HANG)),
-                    "retries end with the ttl, or with the longest hang"
-                );
-                if is_last || now >= deadline {
+                plan = plan.after_reply(is_confirmed(&reply), sent, now);
+                if is_last || now >= plan.deadline {
                     return;
                 }
-                tokio::select! {
-                    biased;
-                    () = retries.0.last_call.cancelled() => {}
-                    () = clock.sleep_until(now.plus(delay)) => {}
-                }
+                last_call.run_until_cancelled(clock.sleep_until(now.plus(delay))).await;
             }
         };
         runtime.spawn(self.0.tasks.track_future(task));
@@ -294,6 +269,56 @@ impl ReleaseRetries {
     /// time.
     pub(crate) fn last_call(&self) {
         self.0.last_call.cancel();
+    }
+}
+
+/// For how long a release is repeated.
+#[derive(Clone, Copy)]
+struct Plan {
+    started: BootInstant,
+    deadline: BootInstant,
+    /// Zero unless an acquire may still be on its way.
+    resend_for: Duration,
+    has_been_confirmed: bool,
+}
+
+impl Plan {
+    fn new(started: BootInstant, ttl: Duration, resend_for: Duration) -> Self {
+        Self {
+            started,
+            deadline: started.plus(ttl),
+            resend_for,
+            has_been_confirmed: false,
+        }
+    }
+
+    fn after_reply(self, is_confirmed: bool, sent: BootInstant, now: BootInstant) -> Self {
+        if self.has_been_confirmed {
+            return self;
+        }
+        let may_hang = now.since(sent) >= RESULT_TIMEOUT;
+        let deadline = if is_confirmed {
+            self.deadline.min(now.plus(self.resend_for))
+        } else if may_hang && !self.resend_for.is_zero() {
+            // The server could run the acquire when it resumes, so the retries must outlast that.
+            let after_late_acquire = now.plus(LATE_REQUEST_PERIOD).min(self.started.plus(MAX_HANG));
+            self.deadline.max(after_late_acquire)
+        } else {
+            self.deadline
+        };
+        Self {
+            deadline,
+            has_been_confirmed: is_confirmed,
+            ..self
+        }
+    }
+}
+
+/// A Redis key of another type holds no lock, so that error confirms a release too.
+fn is_confirmed(reply: &BackendResult<Released>) -> bool {
+    match reply {
+        Ok(_) => true,
+        Err(failure) => failure.kind == BackendErrorKind::WrongType,
     }
 }
 
