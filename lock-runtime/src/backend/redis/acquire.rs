@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use redis::Value;
 
+use super::acquire_arguments::AcquireArguments;
 use super::client::batch::{Operation, Replies};
 use super::client::connection::{CommandError, Connection};
 use super::client::posted::Sent;
@@ -13,13 +14,13 @@ use super::client::replication::confirmation::Writes;
 use super::client::script::{Purpose, ScriptCall};
 use super::client::topology::unsplit;
 use super::scripts::{ACQUIRE, ACQUIRE_FOR_JOB, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE};
-use super::{RedisBackend, micros, millis, reply};
+use super::{RedisBackend, millis, reply};
 use crate::backend::cleanup::{self, AcquireGuard};
 use crate::backend::posted::{Post, Success};
 use crate::backend::redis::client::error::is_forbidden;
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim,
-    Fences, Refusal, Release, StoredLock, WaitsFor,
+    Fences, Refusal, Release, StoredLock,
 };
 use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
@@ -240,30 +241,15 @@ impl RedisBackend {
         } else {
             &ACQUIRE
         };
-        let script = script
+        script
             .keys(3 * keys.len() + 1 + usize::from(result.is_some()))
             .args(keys.iter().map(|key| self.lock_keys(key.name())))
             .arg((names.fences(claim.name()), result))
-            .arg((claim.value.text(), millis(request.ttl), request.fences()))
-            .arg((micros(request.waited), request.max_result_len.unwrap_or(0)));
-        let Some(queue) = request.queue else {
-            return script;
-        };
-        let grants = queue.accepts_grant;
-        let arrival = queue.arrival.map(|arrival| arrival.to_string()).unwrap_or_default();
-        let only_key = match queue.waits_for {
-            WaitsFor::All => String::new(),
-            WaitsFor::Key(index) => (index + 1).to_string(),
-            WaitsFor::Nothing => "0".to_owned(),
-        };
-        script
-            .arg((arrival, only_key, queue.only_looks))
-            .arg((
-                millis(queue.position_ttl + queue.sleep),
-                millis(queue.position_ttl),
-                queue.fences * u64::from(grants),
+            .arg(AcquireArguments::new(
+                claim,
+                request,
+                &self.0.subscriptions.granted_channel,
             ))
-            .arg((queue.calls, queue.request_number, &self.0.subscriptions.granted_channel))
     }
 
     /// Runs an acquire script, and records the request in `in_flight`. Returns `None` and changes

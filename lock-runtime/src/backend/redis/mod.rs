@@ -18,6 +18,7 @@
 //! a placeholder value.
 
 mod acquire;
+mod acquire_arguments;
 mod admin;
 pub(super) mod client;
 mod durability;
