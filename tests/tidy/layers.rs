@@ -1,4 +1,4 @@
-//! The direction of imports: the layers of `lock-runtime`, and no cycles in `lock-macros`.
+//! The direction of imports: the layers of `lock-runtime`, and no cycles within a folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +51,8 @@ fn modules_of_folder_have_no_import_cycle() {
         "jobs/worker",
     ];
     let folders = modules.map(|module| (format!("lock-runtime/src/{module}"), segments(module, "/")));
-    for (folder, prefix) in folders.iter().chain([&("lock-macros/src".to_owned(), Vec::new())]) {
+    let crates = ["lock-macros/src", "xtask/src"].map(|folder| (folder.to_owned(), Vec::new()));
+    for (folder, prefix) in folders.iter().chain(&crates) {
         // A capitalized name is a type in the folder's `mod.rs`.
         let name = |path: &[String]| match path.get(prefix.len()) {
             Some(name) if name.starts_with(char::is_lowercase) => name.clone(),

@@ -193,17 +193,6 @@ fn clippy(shell: &Shell) -> Result<()> {
     shell.run(&mut shell.cargo(arguments))
 }
 
-/// Runs clippy and rustdoc for a package that the other steps leave out.
-///
-/// # Errors
-/// When either reports a warning.
-pub(crate) fn lint_package(shell: &Shell, package: &str) -> Result<()> {
-    let mut clippy = shell.cargo(["clippy", "--package", package, "--all-targets"]);
-    shell.run(clippy.args(["--test=*", "--", "-D", "warnings"]))?;
-    let mut doc = shell.cargo(["doc", "--package", package, "--no-deps", "--lib", "--examples"]);
-    shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))
-}
-
 /// Checks that the fuzz targets compile.
 fn fuzz_targets(shell: &Shell) -> Result<()> {
     // A check links nothing, so libFuzzer need not be built.

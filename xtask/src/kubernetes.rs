@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 
 use crate::shell::Shell;
-use crate::{ci, packages, servers};
+use crate::{lint, packages, servers};
 
 pub(crate) const PACKAGE: &str = "lock-kubernetes";
 const SERVER_PACKAGES: [&str; 3] = ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"];
@@ -79,6 +79,6 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
 /// # Errors
 /// When clippy or rustdoc reports a warning, or a test fails.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
-    ci::lint_package(shell, PACKAGE)?;
+    lint::package(shell, PACKAGE)?;
     run(shell, &Flags::default())
 }

@@ -14,6 +14,7 @@ mod flags;
 mod install_lines;
 mod integrations;
 mod kubernetes;
+mod lint;
 mod lua;
 mod mysql;
 mod packages;

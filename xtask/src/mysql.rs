@@ -7,7 +7,7 @@ use std::{fs, panic, thread};
 use anyhow::Result;
 
 use crate::shell::{Shell, find_program};
-use crate::{ci, packages, servers};
+use crate::{lint, packages, servers};
 
 /// Tells the harness which server to start.
 pub(crate) const VARIABLE: &str = "LOCK_TESTS_MYSQL";
@@ -115,6 +115,6 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
 /// # Errors
 /// When clippy or rustdoc reports a warning, or a test fails.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
-    ci::lint_package(shell, "lock-mysql")?;
+    lint::package(shell, "lock-mysql")?;
     run(shell, &Flags::default())
 }

@@ -8,6 +8,7 @@ mod confirm;
 mod dead_letters;
 mod duration;
 mod encoded_key;
+mod held;
 mod hold_status;
 mod holders;
 mod job_arguments;

@@ -2,7 +2,8 @@
 
 use lock_runtime::admin;
 
-use crate::holders::{Held, explain_tie, owner_and_others, say_free};
+use crate::held::{Held, owner_and_others};
+use crate::holders::{explain_tie, say_free};
 use crate::output::{duration, report, shell_quoted};
 use crate::server::Server;
 use crate::{CliError, Exit, confirm, encoded_key, one_namespace};

@@ -11,7 +11,7 @@ use futures_util::stream::{BoxStream, TryStreamExt};
 use lock_runtime::admin::{self, Namespaces, RESERVED_PREFIX, Search, SearchPage};
 use lock_runtime::{Key, LockError, LockManager, LockManagerBuilder};
 
-use crate::holders::Held;
+use crate::held::Held;
 use crate::{CliError, mysql, redacted_url};
 
 const DEFAULT_NAMESPACE: &str = "lock:";

@@ -8,8 +8,9 @@ use lock_runtime::admin::{self, CachedResult};
 use lock_runtime::jobs::{Job, JobState, Queue};
 use serde_json::{Value, json};
 
+use crate::held::{Held, TITLES};
 use crate::hold_status::{Status, is_standby};
-use crate::holders::{Held, TITLES, explain_tie, say_free};
+use crate::holders::{explain_tie, say_free};
 use crate::job_arguments::JobArguments;
 use crate::output::{Table, date, duration, print_line, printable, timestamp};
 use crate::queue::{

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::holders::{Held, TITLES, sort};
+use crate::held::{Held, TITLES};
+use crate::holders::sort;
 use crate::output::{Table, print_line, terminal_lines};
 use crate::server::Server;
 use crate::{CliError, Exit};

@@ -6,8 +6,8 @@ use lock_runtime::Holder;
 use lock_runtime::jobs::Job;
 use serde_json::{Value, json};
 
+use crate::held::Held;
 use crate::hold_status::is_stuck;
-use crate::holders::Held;
 use crate::output::printable;
 use crate::queue::dead_letter_json;
 

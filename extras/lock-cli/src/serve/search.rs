@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::snapshot::MOST_LOCKS;
 use super::{Site, rows};
-use crate::holders::Held;
+use crate::held::Held;
 use crate::output::printable;
 use crate::queue::{self, MAX_LISTED, MAX_SEARCHED, Unfinished, scheduled_json};
 use crate::schedules::Scheduled;

@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-#[cfg(feature = "queue")]
-use super::jobs::NamespaceJobs;
 use super::unix_time::Origin;
 use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
 use crate::backend::{
@@ -25,8 +23,6 @@ use crate::sync::{Mutex, MutexGuard};
 pub(crate) struct LockTable {
     state: Mutex<LockTableState>,
     pub(super) records: Mutex<HashMap<(String, RecordKind), Record>>,
-    #[cfg(feature = "queue")]
-    jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
 }
 
 #[derive(Default)]
@@ -123,18 +119,6 @@ impl LockTable {
 
     fn state(&self) -> MutexGuard<'_, LockTableState> {
         self.state.lock()
-    }
-
-    #[cfg(feature = "queue")]
-    pub(super) fn jobs(&self, namespace: &str) -> Arc<NamespaceJobs> {
-        let mut jobs = self.jobs.lock();
-        Arc::clone(jobs.entry(namespace.to_owned()).or_default())
-    }
-
-    #[cfg(feature = "queue")]
-    pub(super) fn has_jobs(&self) -> bool {
-        let jobs = self.jobs.lock();
-        jobs.values().any(|jobs| jobs.has_jobs())
     }
 
     /// Calls `change` under the mutex, and then notifies the subscribers.

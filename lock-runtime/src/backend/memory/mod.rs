@@ -5,6 +5,7 @@
 pub(super) mod jobs;
 mod locks;
 mod records;
+mod store;
 mod unix_time;
 
 use std::collections::HashMap;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
 
-use self::locks::LockTable;
+use self::store::Store;
 use crate::backend::{
     AcquireRequest, Acquired, Admin, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities, Claim,
     ForceRelease, HeldLock, Release, Released, Renewals, SubscribeTo, Subscription, renewed_together,
@@ -24,7 +25,7 @@ use crate::sync::Mutex;
 
 /// The backend for `memory://` URLs. It does no I/O, so its futures are always ready.
 pub(crate) struct MemoryBackend {
-    store: Arc<LockTable>,
+    store: Arc<Store>,
     name: Option<String>,
 }
 
@@ -41,18 +42,18 @@ struct NamedStores {
 
 #[derive(Default)]
 struct NamedStore {
-    store: Weak<LockTable>,
+    store: Weak<Store>,
     /// Keeps the table alive after its last manager is dropped, so that its jobs can wait for a
     /// worker for as long as the process lives.
     #[cfg(feature = "queue")]
-    kept_for_jobs: Option<Arc<LockTable>>,
+    kept_for_jobs: Option<Arc<Store>>,
 }
 
 impl MemoryBackend {
     /// Creates a backend whose locks no other manager shares.
     pub(crate) fn private() -> Self {
         Self {
-            store: Arc::default(),
+            store: Arc::new(Store::after(0)),
             name: None,
         }
     }
@@ -62,10 +63,7 @@ impl MemoryBackend {
         names.stores.retain(|_, named| named.store.strong_count() > 0);
         let fence = names.fence;
         let entry = names.stores.entry(name.to_owned()).or_default();
-        let store = entry
-            .store
-            .upgrade()
-            .unwrap_or_else(|| Arc::new(LockTable::after(fence)));
+        let store = entry.store.upgrade().unwrap_or_else(|| Arc::new(Store::after(fence)));
         entry.store = Arc::downgrade(&store);
         Self {
             store,
@@ -80,7 +78,7 @@ impl Drop for MemoryBackend {
             return;
         }
         let mut names = NAMED.lock();
-        names.fence = names.fence.max(self.store.last_fence());
+        names.fence = names.fence.max(self.store.locks.last_fence());
         #[cfg(feature = "queue")]
         if let Some(named) = self.name.as_ref().and_then(|name| names.stores.get_mut(name)) {
             named.kept_for_jobs = if self.store.has_jobs() {
@@ -104,7 +102,8 @@ impl Backend for MemoryBackend {
         Capabilities {
             #[cfg(feature = "queue")]
             jobs: Some(Arc::new(jobs::MemoryJobBackend::new(
-                Arc::clone(&self.store),
+                Arc::clone(&self.store.locks),
+                self.store.jobs(namespace),
                 namespace,
             ))),
             #[cfg(feature = "once")]
@@ -129,32 +128,34 @@ impl Backend for MemoryBackend {
         _timeout: Duration,
     ) -> BackendFuture<'a, Acquired> {
         let now = Clock::for_caller().now();
-        ready(Ok(self.store.acquire(claim, *request, now)))
+        ready(Ok(self.store.locks.acquire(claim, *request, now)))
     }
 
     fn renew<'a>(&'a self, claims: &'a [(&'a Claim, Duration)], _timeout: Duration) -> Renewals<'a> {
         let now = Clock::for_caller().now();
-        let renewed = claims.iter().map(|(claim, ttl)| Ok(self.store.renew(claim, *ttl, now)));
+        let renewed = claims
+            .iter()
+            .map(|(claim, ttl)| Ok(self.store.locks.renew(claim, *ttl, now)));
         renewed_together(ready(renewed.collect()))
     }
 
     fn release<'a>(&'a self, claim: &'a Claim, release: Release, _ttl: Duration) -> BackendFuture<'a, Released> {
-        ready(Ok(self.store.release(claim, release, Clock::for_caller().now())))
+        ready(Ok(self.store.locks.release(claim, release, Clock::for_caller().now())))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         Box::new(match to {
-            SubscribeTo::Grant(claim) => self.store.subscribe(&claim.value.token.to_string()),
-            SubscribeTo::Release(name) => self.store.subscribe(name),
+            SubscribeTo::Grant(claim) => self.store.locks.subscribe(&claim.value.token.to_string()),
+            SubscribeTo::Release(name) => self.store.locks.subscribe(name),
             #[cfg(feature = "queue")]
-            SubscribeTo::Jobs(channel) => self.store.subscribe(channel),
+            SubscribeTo::Jobs(channel) => self.store.locks.subscribe(channel),
         })
     }
 }
 
 impl Admin for MemoryBackend {
     fn inspect<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
-        ready(Ok(self.store.inspect(name, Clock::for_caller().now())))
+        ready(Ok(self.store.locks.inspect(name, Clock::for_caller().now())))
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
@@ -163,7 +164,7 @@ impl Admin for MemoryBackend {
         let mut after = Bound::Included(prefix.clone());
         Box::pin(stream::iter(std::iter::from_fn(move || {
             let now = Clock::for_caller().now();
-            let (page, end) = store.list(&prefix, after.as_ref().map(String::as_str), now)?;
+            let (page, end) = store.locks.list(&prefix, after.as_ref().map(String::as_str), now)?;
             after = Bound::Excluded(end);
             Some(Ok(page))
         })))
@@ -171,27 +172,35 @@ impl Admin for MemoryBackend {
 
     fn force_release<'a>(&'a self, request: ForceRelease<'a>, _timeout: Duration) -> BackendFuture<'a, bool> {
         let ForceRelease { name, by, only } = request;
-        ready(Ok(self.store.force_release(name, by, only, Clock::for_caller().now())))
+        ready(Ok(self.store.locks.force_release(
+            name,
+            by,
+            only,
+            Clock::for_caller().now(),
+        )))
     }
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        ready(self.store.released_by(claim.value.token))
+        ready(self.store.locks.released_by(claim.value.token))
     }
 }
 
 #[cfg(feature = "once")]
 impl crate::backend::ResultBackend for MemoryBackend {
     fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
-        ready(Ok(self.store.forget(name, Clock::for_caller().now())))
+        ready(Ok(self.store.locks.forget(name, Clock::for_caller().now())))
     }
 
     fn store<'a>(&'a self, request: crate::backend::StoreResult<'a>, _timeout: Duration) -> BackendFuture<'a, bool> {
         let claim = request.claim;
         let result = request.result;
         let now = Clock::for_caller().now();
-        let is_first = self.store.store_result(claim.name(), &result.record, result.ttl, now);
+        let is_first = self
+            .store
+            .locks
+            .store_result(claim.name(), &result.record, result.ttl, now);
         if let Some(after) = request.release {
-            self.store.release(claim, Release::new(after), now);
+            self.store.locks.release(claim, Release::new(after), now);
         }
         ready(Ok(is_first))
     }
@@ -204,11 +213,11 @@ mod tests {
     #[test]
     fn recreated_named_table_continues_fences() {
         let named = || MemoryBackend::named("fences");
-        let ahead = named().store.last_fence() + 1;
+        let ahead = named().store.locks.last_fence() + 1;
         drop(MemoryBackend {
-            store: Arc::new(LockTable::after(ahead)),
+            store: Arc::new(Store::after(ahead)),
             name: Some("fences".to_owned()),
         });
-        assert!(named().store.last_fence() >= ahead);
+        assert!(named().store.locks.last_fence() >= ahead);
     }
 }

@@ -7,22 +7,22 @@ use crate::backend::{BackendFuture, NewRecord, Record, RecordBackend, RecordKind
 
 impl RecordBackend for MemoryBackend {
     fn read_one<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, TimedRecord> {
-        let record = self.store.records.lock().get(&(name.to_owned(), kind)).cloned();
-        ready(Ok((self.store.unix_millis(), record)))
+        let record = self.store.locks.records.lock().get(&(name.to_owned(), kind)).cloned();
+        ready(Ok((self.store.locks.unix_millis(), record)))
     }
 
     fn changes(&self, name: &str) -> Option<Box<dyn Subscription>> {
-        Some(Box::new(self.store.subscribe(name)))
+        Some(Box::new(self.store.locks.subscribe(name)))
     }
 
     fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, _timeout: Duration) -> BackendFuture<'a, ()> {
         let new = Record {
             number: record.number,
-            written_ms: self.store.unix_millis(),
+            written_ms: self.store.locks.unix_millis(),
             text: record.text.clone(),
         };
         let key = (name.to_owned(), record.kind);
-        let mut records = self.store.records.lock();
+        let mut records = self.store.locks.records.lock();
         if record.kind == RecordKind::Waits {
             records
                 .retain(|(_, kind), old| *kind != record.kind || old.written_ms + record.retention_ms > new.written_ms);
@@ -31,14 +31,20 @@ impl RecordBackend for MemoryBackend {
             records.insert(key, new);
         }
         drop(records);
-        self.store.notify(name);
+        self.store.locks.notify(name);
         ready(Ok(()))
     }
 
     #[cfg(feature = "once")]
     fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, _timeout: Duration) -> BackendFuture<'a, bool> {
-        let was_stored = self.store.records.lock().remove(&(name.to_owned(), kind)).is_some();
-        self.store.notify(name);
+        let was_stored = self
+            .store
+            .locks
+            .records
+            .lock()
+            .remove(&(name.to_owned(), kind))
+            .is_some();
+        self.store.locks.notify(name);
         ready(Ok(was_stored))
     }
 }

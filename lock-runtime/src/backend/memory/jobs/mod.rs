@@ -1,7 +1,6 @@
 //! The in-process job backend.
 //!
-//! The jobs are stored in the `LockTable`. The table of a `memory://name` URL is kept as long as a
-//! manager uses it or it contains jobs.
+//! The store of a `memory://name` URL is kept as long as a manager uses it or it contains jobs.
 
 mod leases;
 mod queries;
@@ -55,10 +54,10 @@ impl NamespaceJobs {
 }
 
 impl MemoryJobBackend {
-    pub(super) fn new(store: Arc<LockTable>, namespace: &str) -> Self {
+    pub(super) fn new(locks: Arc<LockTable>, jobs: Arc<NamespaceJobs>, namespace: &str) -> Self {
         Self {
-            jobs: store.jobs(namespace),
-            locks: store,
+            locks,
+            jobs,
             channel: format!("{namespace}{RESERVED_PREFIX}{{queue}}"),
         }
     }

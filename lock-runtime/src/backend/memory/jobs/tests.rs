@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::backend::jobs::tests::jobs;
 use crate::backend::jobs::tests::{StoreFixture, call, conformance};
 use crate::backend::memory::MemoryBackend;
-use crate::backend::memory::locks::LockTable;
+use crate::backend::memory::store::Store;
 
 conformance!(fixture);
 
@@ -38,7 +38,7 @@ async fn named_store_lives_while_it_has_users_or_jobs() {
         let user = Arc::new(named());
         assert!(std::ptr::eq(
             Arc::as_ptr(&user.store),
-            std::sync::Weak::<LockTable>::as_ptr(&store)
+            std::sync::Weak::<Store>::as_ptr(&store)
         ));
         let calls = jobs(user.clone(), "shop:");
         assert_eq!(calls.count(TIMEOUT).await.unwrap().counts.due, 1);

@@ -12,7 +12,6 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
 use super::batch::{Operation, Replies};
-use super::connection_pool::ConnectionsShared;
 use super::error::{CLUSTER_NODE, classify, code, no_reply};
 use super::multiplexer::Multiplexer;
 use super::posted::Sent;
@@ -20,7 +19,7 @@ use super::replication::confirmation::{Confirmation, Replicas};
 use super::script::{ScriptCall, SentScripts};
 use crate::backend::transfer::transfer_time;
 use crate::backend::written::Written;
-use crate::backend::{Applied, Away, BackendError, BackendResult, admit};
+use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, admit};
 use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, MIN_STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
@@ -46,7 +45,7 @@ pub(crate) struct ConnectionState {
     pub(crate) failover_epoch: u64,
     pub(crate) opened_at: BootInstant,
     /// The pool that owns this connection and replaces it when it dies.
-    connections: Weak<ConnectionsShared>,
+    connections: Weak<dyn Pool>,
     has_set_nx_get: bool,
     sent_scripts: SentScripts,
     in_flight: AtomicUsize,
@@ -62,6 +61,29 @@ pub(crate) struct ConnectionState {
     pub(crate) dead: CancellationToken,
 }
 
+/// What a connection needs of the pool that owns it.
+pub(crate) trait Pool: Send + Sync + 'static {
+    /// Returns the time. Once the runtime has ended, that is later than all earlier readings.
+    fn now(&self) -> BootInstant;
+
+    /// Returns the number of failovers so far.
+    fn epoch(&self) -> u64;
+
+    /// Learns that a stalled connection has got a reply.
+    fn record_recovery(&self);
+
+    /// Decides whether a stalled connection is dead or its server is only slow. A dead connection
+    /// is discarded and its requests fail. A connection that gets a reply in the meantime is kept.
+    fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()>;
+
+    /// Removes a broken or stalled connection, so that a new one is opened.
+    fn discard(&self, connection: &Connection);
+
+    /// Like [`discard`](Self::discard), but limits how often the pool reconnects. Use it if a
+    /// reconnect would probably reach the same server.
+    fn discard_unless_young(&self, connection: &Connection);
+}
+
 /// When a request was sent.
 #[derive(Clone, Copy)]
 pub(super) struct SentAt {
@@ -75,14 +97,14 @@ impl Connection {
         multiplexer: Multiplexer,
         has_set_nx_get: bool,
         replicas: Replicas,
-        connections: &Arc<ConnectionsShared>,
+        connections: &Arc<impl Pool>,
         failover_epoch: u64,
     ) -> Self {
         let state = ConnectionState {
             multiplexer,
             failover_epoch,
             opened_at: connections.now(),
-            connections: Arc::downgrade(connections),
+            connections: Arc::downgrade(connections) as _,
             has_set_nx_get,
             sent_scripts: SentScripts::default(),
             in_flight: AtomicUsize::new(0),
@@ -148,7 +170,7 @@ impl Connection {
             && let Some(connections) = self.state.connections.upgrade()
         {
             self.state.is_stalled.store(false, Ordering::Release);
-            connections.recovered.notify_waiters();
+            connections.record_recovery();
         }
     }
 

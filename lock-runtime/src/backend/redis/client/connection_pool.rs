@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use tracing::instrument::WithSubscriber;
 
 use super::batch::Operation;
-use super::connection::Connection;
+use super::connection::{Connection, Pool};
 use super::endpoint::{Endpoint, ServerLocator};
 use super::error::no_reply;
 use super::multiplexer::Multiplexer;
@@ -45,7 +45,7 @@ const BACKGROUND_RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct Connections(Arc<ConnectionsShared>);
 
-pub(crate) struct ConnectionsShared {
+struct ConnectionsShared {
     locator: Arc<dyn ServerLocator>,
     min_replicas: Option<usize>,
     resolver: Resolver,
@@ -57,7 +57,7 @@ pub(crate) struct ConnectionsShared {
     background: RuntimeRef,
     current: Mutex<Option<Connection>>,
     /// Notified when a stalled connection gets a reply.
-    pub(crate) recovered: Notify,
+    recovered: Notify,
     was_connected: AtomicBool,
     /// Held while connecting, so that concurrent callers open only one connection. It is a tokio
     /// mutex because it is held across awaits.
@@ -153,10 +153,6 @@ impl ConnectionsShared {
         is_usable.then_some(connection)
     }
 
-    pub(super) fn epoch(&self) -> u64 {
-        self.failover_epoch.as_ref().map_or(0, |epoch| *epoch.borrow())
-    }
-
     async fn connect(self: &Arc<Self>) -> BackendResult<Connection> {
         let began = self.now();
         let guard = Arc::clone(&self.connecting).lock_owned().await;
@@ -215,39 +211,6 @@ impl ConnectionsShared {
                 None => recovered.await,
             }
         }
-    }
-
-    /// Decides whether a stalled connection is dead or its server is only slow. A dead connection
-    /// is discarded and its requests fail. A connection that gets a reply in the meantime is kept.
-    ///
-    /// The future is boxed because it is recursive: the connection that probes the server may stall
-    /// too.
-    pub(crate) fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
-        let progress = stalled.progress();
-        Box::pin(async move {
-            let failed_over = async {
-                match self.failover_epoch.clone() {
-                    Some(mut epoch) => drop(epoch.wait_for(|epoch| *epoch != stalled.state.failover_epoch).await),
-                    None => self.locator.superseded().await,
-                }
-            };
-            // All branches are cancel safe.
-            tokio::select! {
-                biased;
-                () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
-                () = failed_over => {}
-                () = self.until_another_replies(&stalled) => {
-                    // If the stalled connection has received a reply too, the server is only slow.
-                    // Keep the connection, because closing it would lose the cleanup commands still
-                    // queued on it.
-                    if stalled.progress() != progress {
-                        return stalled.recover();
-                    }
-                }
-            }
-            stalled.state.dead.cancel();
-            self.discard_unless_young(&stalled);
-        })
     }
 
     /// Waits until the server replies on another connection, or `stalled` has no requests in
@@ -325,24 +288,58 @@ impl ConnectionsShared {
             failover_epoch,
         ))
     }
+}
 
-    /// Returns the time. Once the runtime has ended, that is later than all earlier readings.
-    pub(crate) fn now(&self) -> BootInstant {
+impl Pool for ConnectionsShared {
+    fn epoch(&self) -> u64 {
+        self.failover_epoch.as_ref().map_or(0, |epoch| *epoch.borrow())
+    }
+
+    fn record_recovery(&self) {
+        self.recovered.notify_waiters();
+    }
+
+    fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
+        let progress = stalled.progress();
+        Box::pin(async move {
+            let failed_over = async {
+                match self.failover_epoch.clone() {
+                    Some(mut epoch) => drop(epoch.wait_for(|epoch| *epoch != stalled.state.failover_epoch).await),
+                    None => self.locator.superseded().await,
+                }
+            };
+            // All branches are cancel safe.
+            tokio::select! {
+                biased;
+                () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
+                () = failed_over => {}
+                () = self.until_another_replies(&stalled) => {
+                    // If the stalled connection has received a reply too, the server is only slow.
+                    // Keep the connection, because closing it would lose the cleanup commands still
+                    // queued on it.
+                    if stalled.progress() != progress {
+                        return stalled.recover();
+                    }
+                }
+            }
+            stalled.state.dead.cancel();
+            self.discard_unless_young(&stalled);
+        })
+    }
+
+    fn now(&self) -> BootInstant {
         self.background
             .get()
             .map_or(BootInstant::NEVER, |background| background.clock.now())
     }
 
-    /// Like [`discard`](Self::discard), but limits how often the pool reconnects. Use it if a
-    /// reconnect would probably reach the same server.
-    pub(crate) fn discard_unless_young(&self, connection: &Connection) {
+    fn discard_unless_young(&self, connection: &Connection) {
         if self.now().since(connection.state.opened_at) >= MIN_CONNECTION_AGE {
             self.discard(connection);
         }
     }
 
-    /// Removes a broken or stalled connection, so that a new one is opened.
-    pub(crate) fn discard(&self, connection: &Connection) {
+    fn discard(&self, connection: &Connection) {
         let discarded = self.current.lock().take_if(|current| current.is(connection));
         // Drop the connection outside the mutex, because dropping it wakes its task.
         drop(discarded);
