@@ -49,6 +49,17 @@ fn markdown_links_point_to_existing_files() {
 
 /// rustdoc would resolve a link without a definition, and hide a line that starts with `#`.
 #[test]
+fn architecture_shows_the_diagrams_of_the_code() {
+    let architecture = read("ARCHITECTURE.md");
+    for path in ["context/shutdown.rs", "context/outage/state.rs"] {
+        let source = read(&format!("lock-runtime/src/{path}"));
+        let diagram = source.split("```").nth(1).unwrap();
+        let diagram = diagram.replace("\n//! ", "\n").replace("\n//!", "\n");
+        assert!(architecture.contains(&diagram), "copy the diagram of {path}");
+    }
+}
+
+#[test]
 fn guide_pages_work_as_markdown() {
     let mut findings = Vec::new();
     for page in guide_pages() {
