@@ -3,6 +3,28 @@
 //!
 //! [`guide::stores`](crate::guide::stores) has a complete store for SQLite. The feature
 //! `conformance` lets you test your store against the rules of [`LockStore`].
+//!
+//! # NATS and MongoDB
+//!
+//! We ship no store for these two, but the obvious design is unsafe on both. The advice for NATS
+//! comes from a complete, tested store. For MongoDB, we ran only single statements.
+//!
+//! On NATS 2.15, with async-nats 0.53:
+//!
+//! - Do not use the key-value API, which loses ttls and may read from a replica. Read from the
+//!   stream's leader instead.
+//! - Write with the headers `Nats-Expected-Last-Subject-Sequence` and `Nats-TTL`. If that fails
+//!   with the error 10071 or 10164, read the key again.
+//! - Release a lock by publishing a `DEL` that has a ttl.
+//! - Create the bucket with `limit_markers`, file storage, a history of 1, and no `max_age`.
+//!
+//! On MongoDB 8.3:
+//!
+//! - Use one `findOneAndUpdate` by `_id` for each operation, and wrap the owner token in
+//!   `$literal`.
+//! - Do not add a TTL index, because it deletes the counter of fencing tokens with the lock.
+//! - `$$NOW` is the time at which the request began, so a delayed renewal sees an old time. Read
+//!   the document's version first, and renew only if it is unchanged.
 
 #[cfg(feature = "conformance")]
 pub mod conformance;

@@ -40,6 +40,24 @@ use crate::error::LockError;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Differences from `psql`
+///
+/// These also apply to the certificates that a PostgreSQL URL names.
+///
+/// - Every certificate in the root file is trusted, even an intermediate one. A file that is named
+///   but missing is an error.
+/// - rustls verifies the certificates. It rejects those of X.509 version 1. It also rejects a
+///   server certificate with `CA:TRUE`, unless that certificate is in the root file. `verify-full`
+///   ignores the common name, so the host must be in `subjectAltName`. Certificates made as in the
+///   PostgreSQL manual may need to be reissued.
+/// - A root's own expiry, purpose and CA flag are not checked, and neither is `keyUsage` in any
+///   certificate.
+/// - With `prefer`, an invalid certificate, such as an expired one, leads to an unencrypted
+///   connection, as in `psql`. But if `psql` would accept the certificate and rustls cannot,
+///   `connect` fails instead.
+/// - Certificates with ECDSA P-521, or ECDSA and SHA-512, need `tls-aws-lc-rs`. Signatures with
+///   SHA-224, or RSA-PSS with the default salt of OpenSSL 3.0, cannot be verified.
 #[derive(Clone, Default)]
 #[must_use = "these settings have no effect until you pass them to `LockManagerBuilder::tls`"]
 pub struct Tls {
