@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::backlog::Backlog;
 use crate::dead_letters::DeadLetters;
-use crate::holders::owner_and_others;
+use crate::held::owner_and_others;
 use crate::job_arguments::JobArguments;
 use crate::output::{Table, age, date, duration, print_line, printable, report, time_until, timestamp};
 use crate::server::Server;

@@ -19,7 +19,7 @@ pub(crate) struct BackendSettings {
     pub(crate) tls: Option<Tls>,
     /// The TLS client. It is created from `tls` on first use, because loading the system's
     /// certificates is slow.
-    pub(super) tls_client: Arc<OnceLock<TlsClient>>,
+    pub(in crate::backend) tls_client: Arc<OnceLock<TlsClient>>,
     pub(crate) credentials: Option<Credentials>,
     /// A PostgreSQL URL that bypasses the connection pooler, used to listen for releases.
     pub(crate) notifications_url: Option<String>,

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::failure::{Failure, say};
 use crate::CliError;
-use crate::holders::owner_and_others;
+use crate::held::owner_and_others;
 use crate::output::{age, duration, printable};
 use crate::run::args::{OnConflict, RunArgs};
 use crate::server::ServerArgs;
