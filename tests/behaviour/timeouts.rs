@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::common::{LONG, current_lease, held, ms};
 use lock_tests::traces::Traces;
-use lock_tests::{Fixture, RedisServer};
+use lock_tests::{Fixture, RedisServer, Server, until_waited_for};
 use tokio::time::{Instant, sleep};
 
 use crate::each_backend_or_store;
@@ -181,4 +181,32 @@ async fn outage_is_no_timeout() {
     let (ran, skipped) = tokio::join!(runs(&locks, "prices", WAIT), skips(&locks, "prices", WAIT));
     assert!(ran.unwrap_err().is_unavailable());
     assert!(skipped.unwrap_err().is_unavailable());
+}
+
+#[tokio::test]
+async fn timeout_and_outage_each_follow_their_own_option() {
+    #[distributed_lock(key = "prices", on_conflict = "retry", wait = wait, on_timeout = "skip", on_unavailable = "run", manager = locks)]
+    async fn refresh(locks: &LockManager, wait: Duration) -> Result<Option<bool>, LockError> {
+        Ok(Some(current().is_some()))
+    }
+    #[distributed_lock(key = "prices", on_conflict = "retry", wait = wait, on_timeout = "run", on_unavailable = "run", manager = locks)]
+    async fn fill(locks: &LockManager, wait: Duration) -> Result<bool, LockError> {
+        Ok(current().is_some())
+    }
+    async fn both(locks: &LockManager, wait: Duration) -> (Option<bool>, bool) {
+        tokio::try_join!(refresh(locks, wait), fill(locks, wait)).unwrap()
+    }
+    let mut server = RedisServer::start();
+    server.add_foreign_holder("lock:prices", LONG);
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    assert_eq!(both(&locks, WAIT).await, (None, false));
+
+    // The calls have met the holder, but it is the outage that ends their wait.
+    let builder = LockManager::builder().url(server.url()).outage_timeout(WAIT);
+    let locks = builder.connect().await.unwrap();
+    let outage = async {
+        until_waited_for(&locks, "prices").await;
+        server.kill();
+    };
+    assert_eq!(tokio::join!(both(&locks, LONG), outage).0, (Some(false), false));
 }
