@@ -47,12 +47,14 @@ struct Outcome {
 }
 
 impl Cache {
-    /// Returns the snapshot for `search` with its age. Runs `read` if a new one is due.
+    /// Returns the snapshot for `search`, with its age at the time of the request. Runs `read` if a
+    /// new one is due.
     pub(super) async fn get(
         &self,
         search: String,
         read: impl Future<Output = Result<Snapshot, CliError>> + Send + 'static,
     ) -> Result<Value, Refusal> {
+        let asked_at = Instant::now();
         let entry = self.entry(search).await;
         let changes = self.changes.load(Ordering::Relaxed);
         // A task of its own completes the read, even if the browser cancels the request.
@@ -61,7 +63,7 @@ impl Cache {
             return Err(failed(panic));
         }
         let last = entry.last.borrow();
-        last.as_ref().ok_or_else(no_response)?.json()
+        last.as_ref().ok_or_else(no_response)?.json(asked_at)
     }
 
     /// Makes the next request for each search read from the server.
@@ -104,16 +106,16 @@ impl Outcome {
     }
 
     /// Adds the snapshot's age, and the age by which a server that responds has replaced it.
-    fn json(&self) -> Result<Value, Refusal> {
+    fn json(&self, asked_at: Instant) -> Result<Value, Refusal> {
         let snapshot = self.snapshot.as_ref().map_err(Clone::clone)?;
-        let age = self.began.elapsed();
         // The age includes this read and the next one, which may take twice as long.
         let max_age = self.pause() + (self.ended - self.began) * 3 + POLL_DELAY;
-        if age > max_age {
+        if self.began.elapsed() > max_age {
             return Err(no_response());
         }
         let mut json = snapshot.json.clone();
-        json["age_seconds"] = age.as_secs_f64().into();
+        // A browser knows when it has asked, but not how long the response was under way.
+        json["age_seconds"] = asked_at.saturating_duration_since(self.began).as_secs_f64().into();
         json["max_age_seconds"] = max_age.as_secs_f64().into();
         json["pause_seconds"] = self.pause().as_secs().into();
         Ok(json)

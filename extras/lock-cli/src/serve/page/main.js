@@ -12,7 +12,7 @@ const NOTICE_MS = 15000;
 // This HTTP status is no failure, because the first read for a search can be slow.
 const STILL_READING = 504;
 
-// The only copy of the server's data. `readAt` and `search` are added here.
+// The only copy of the server's data. `readAt`, `maxAge` and `search` are added here.
 let snapshot = null;
 // Why the last request for a snapshot has failed, if it has.
 let failure = "";
@@ -39,14 +39,17 @@ async function post(path, value, timeoutMs) {
 }
 
 async function refresh() {
-  const request = lastRequest = { search };
+  // `performance.now()` may stop while the computer sleeps.
+  const request = lastRequest = { search, sentAt: Date.now() };
   const { text, error, status } = await post("state", search, 10000);
   if (request !== lastRequest || pressed.size > 0) return;
   if (!error) {
     failure = "";
     const state = JSON.parse(text);
-    // `performance.now()` may stop while the computer sleeps.
-    snapshot = { ...state, search: request.search, readAt: Date.now() - state.age_seconds * 1000 };
+    const readAt = request.sentAt - state.age_seconds * 1000;
+    // A slow link makes the data old, but is no outage.
+    const maxAge = state.max_age_seconds + (Date.now() - request.sentAt) / 1000;
+    snapshot = { ...state, search: request.search, readAt, maxAge };
     drawSections();
   } else if (status !== STILL_READING || !snapshot) {
     failure = error;
@@ -58,7 +61,7 @@ function drawAge() {
   const age = snapshot ? (Date.now() - snapshot.readAt) / 1000 : 0;
   const isOld = age > CURRENT_SECONDS;
   // A large or distant server always gives old data, so age alone does not disable the buttons.
-  const outage = failure || (isOld && age > snapshot.max_age_seconds ? "waiting for the server" : "");
+  const outage = failure || (isOld && age > snapshot.maxAge ? "waiting for the server" : "");
   let reason = "";
   if (outage) {
     reason = `${snapshot ? "This data is stale" : "No data yet"}: ${outage}`;

@@ -2,7 +2,7 @@
 
 use fantoccini::Client;
 use lock_runtime::LockManager;
-use lock_tests::{Backend, TIMEOUT, eventually, on_each_server};
+use lock_tests::{Backend, RedisServer, TIMEOUT, eventually, on_each_server};
 use serde_json::{Value, json};
 
 use super::{run_script, serve_url, text, until_in, until_shown};
@@ -92,4 +92,21 @@ async fn page_is_stale_during_outage_and_current_soon_after(backend: Backend) {
         guards.push(locks.lock(format!("new:{id}")).acquire().await.unwrap());
     }
     assert_shown_within_three_polls(page, "Held: 5").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_that_arrives_late_is_old() {
+    let server = RedisServer::start();
+    let served = serve_url(&server.url(), &[]);
+    let browser = Browser::start(1000, 800, "light").await;
+    let page = &browser.client;
+    page.goto(&served.url).await.unwrap();
+    until_shown(page, "Held: 0").await;
+    // An hour passes between each response and its arrival, as behind an open question.
+    let delay_responses = "const send = fetch, now = Date.now;
+        let delay = 0;
+        Date.now = () => now() + delay;
+        window.fetch = (...request) => send(...request).finally(() => delay += 3600 * 1000);";
+    run_script(page, delay_responses).await;
+    until_in(page, "trouble", "Read 1 h ago.").await;
 }
