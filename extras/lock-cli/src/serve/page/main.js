@@ -94,8 +94,12 @@ async function change(part, { path, target, question, message = "" }) {
   part.disabled = true;
   // A question has ended the gesture already.
   const gesture = sleep(question ? 0 : GESTURE_MS);
-  const { error } = await post(path, target, 30000);
-  notify(error ? `${part.textContent} of ${part.parentElement.firstChild.textContent}: ${error}` : message, Boolean(error));
+  const { text: note, error } = await post(path, target, 30000);
+  if (error) {
+    notify(`${part.textContent} of ${part.parentElement.firstChild.textContent}: ${error}`, true);
+  } else {
+    notify(note ? `${message} ${note}` : message, false);
+  }
   await gesture;
   pressed.delete(part);
   await refresh();

@@ -212,3 +212,25 @@ async fn snapshot_covers_all_nodes_of_cluster() {
     assert!(locks.inspect("order:1000").await.unwrap().is_none());
     assert_eq!(post_json(&served, "release", target).0, 404);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_is_no_failure_if_only_its_announcement_fails() {
+    let server = RedisServer::start();
+    let locks = web_1(&server).await;
+    dead_letter(&locks, 7).await;
+    server.cli(&[
+        "ACL",
+        "SETUSER",
+        "operator",
+        "on",
+        ">secret",
+        "+@all",
+        "~*",
+        "resetchannels",
+    ]);
+    let served = serve_url(&server.url_with("operator:secret@", ""), &["--allow-changes"]);
+    let target = &snapshot(&served, "")["dead_letters"][0]["target"];
+    let (status, answer) = post_json(&served, "retry", target);
+    assert_eq!(locks.queue().counts().await.unwrap().due, 1, "{answer}");
+    assert!(status == 200 && answer.contains("may not log"), "{answer}");
+}
