@@ -131,7 +131,9 @@ impl<'a> Search<'a> {
         schedules: &[Scheduled],
     ) -> Result<Value, CliError> {
         let text = self.text;
-        let candidates = self.site.server.candidates_in(text, namespaces)?;
+        let mut candidates = self.site.server.candidates_in(text, namespaces)?;
+        // A namespace alone is only a prefix.
+        candidates.retain(|candidate| !candidate.key.as_str().is_empty());
         for candidate in &candidates {
             self.read_key(candidate).await;
         }
@@ -191,6 +193,11 @@ impl<'a> Search<'a> {
         let jobs = admin::unfinished_jobs(&locks.queue(), key.as_str(), MAX_LISTED).await;
         let (jobs, count) = or_empty(jobs, "jobs", &mut failures);
         let is_own = |held: &&Held| held.namespace == *namespace && held.holder.key().as_str() == key.as_str();
+        // The scan splits a name at its longest namespace, which may not be that of its holder.
+        if !self.exact_locks.iter().any(|held| is_own(&held)) {
+            let held = self.site.server.holder(candidate).await;
+            self.exact_locks.extend(or_empty(held, "lock", &mut failures));
+        }
         let holder = self.exact_locks.iter().find(is_own).map(|held| &held.holder);
         let jobs = Unfinished::of_key(namespace, jobs, holder);
         self.jobs.exact.listed.extend(jobs.iter().map(Unfinished::json));

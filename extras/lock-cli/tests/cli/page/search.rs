@@ -234,3 +234,21 @@ async fn retry_is_no_failure_if_only_its_announcement_fails() {
     assert_eq!(locks.queue().counts().await.unwrap().due, 1, "{answer}");
     assert!(status == 200 && answer.contains("may not log"), "{answer}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_takes_a_namespace_and_finds_what_show_finds() {
+    let server = RedisServer::start();
+    let nested = LockManager::builder().url(server.url()).namespace("lock:eu:");
+    let nested = nested.connect().await.unwrap();
+    let _nested = nested.lock("1").acquire().await.unwrap();
+    // The scan takes this lock for the key `2` of the nested namespace.
+    let locks = web_1(&server).await;
+    let _held = locks.lock("eu:2").acquire().await.unwrap();
+    let _orders = hold_orders(&locks, 2).await;
+    let served = serve(&server, &[]);
+    for (search, count) in [("eu:2", 1), ("lock:eu:2", 1), ("lock:", 2)] {
+        let found = &snapshot(&served, search)["found"];
+        assert_eq!(found["locks"]["count"], count, "{found}");
+        assert_eq!(found["warnings"], json!([]), "{search}");
+    }
+}
