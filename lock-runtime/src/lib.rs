@@ -77,6 +77,7 @@ mod sync;
 mod telemetry;
 #[cfg(feature = "postgres")]
 mod transaction;
+mod web;
 
 pub use backend::net::tls::Tls;
 pub use builder::LockManagerBuilder;

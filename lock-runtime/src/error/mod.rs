@@ -6,7 +6,6 @@ mod invalid_key;
 mod list_progress;
 mod lost_reason;
 mod predicates;
-mod response;
 pub(crate) mod user_text;
 mod wording;
 

@@ -67,7 +67,7 @@ mod tests {
         let refused_call = Circumstances { may_be_due_to_shutdown: true, ..stopping };
         let endings = [Ending::Succeeded, Ending::Failed, Ending::Hindered, Ending::Refused];
         let table = [
-            //                                                             Succeeded Failed      Hindered  Refused
+            // The verdicts are in the order of `endings`.
             (usual,                                                       [Done,     UseAttempt, Postpone, Dead]),
             (Circumstances { has_permanent_error: true, ..usual },        [Done,     Dead,       Postpone, Dead]),
             (stopping,                                                    [Done,     UseAttempt, HandBack, HandBack]),
