@@ -8,7 +8,7 @@ use crate::compensation;
 use crate::duration::{MIN_TTL, display};
 use crate::error::Errors;
 use crate::item::Item;
-use crate::option_value::{Key as KeyOption, OnLost, Permits, Renew, Time, Wait};
+use crate::option_value::{Key as KeyOption, OnLost, Permits, Policy, Renew, Time, Wait};
 use crate::placeholder_expr;
 use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
@@ -184,6 +184,11 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
     };
     for name in &args.written {
         let (applies, problem, advice) = match name.to_string().as_str() {
+            "wait" if matches!(args.policy(), Policy::Skip) => (
+                false,
+                format!("has no effect with {written}, which never waits"),
+                "to wait and then skip, write `on_conflict = \"retry\", on_timeout = \"skip\"`",
+            ),
             "wait" | "on_timeout" | "backoff" => (
                 args.policy().waits(),
                 format!("has no effect with {written}, which never waits"),
