@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::OptionFuture;
 use redis::{Cmd, Pipeline, Value, cmd};
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::client::connection::{CommandError, parse_error};
@@ -80,7 +80,7 @@ pub(super) struct HealthChecked {
     is_sharded: Option<Arc<AtomicBool>>,
     durability: Arc<Durability>,
     /// Makes the check run once, even for concurrent connections.
-    checked: OnceCell<()>,
+    has_passed: AtomicBool,
 }
 
 impl HealthChecked {
@@ -96,7 +96,7 @@ impl HealthChecked {
             is_operator: settings.is_operator,
             is_sharded: is_sharded.cloned(),
             durability: Arc::clone(durability),
-            checked: OnceCell::new(),
+            has_passed: AtomicBool::new(false),
         })
     }
 
@@ -179,11 +179,16 @@ impl ServerLocator for HealthChecked {
     fn check_server<'a>(&'a self, endpoint: &'a Endpoint, connection: &'a Multiplexer) -> BackendFuture<'a, ()> {
         Box::pin(async move {
             self.locator.check_server(endpoint, connection).await?;
-            let checked = self.checked.get_or_try_init(|| self.check(endpoint, connection));
-            match checked.await {
-                Err(failure) if self.is_operator && is_forbidden(&failure) => Ok(()),
-                checked => checked.map(drop),
+            if self.has_passed.load(Ordering::Relaxed) {
+                return Ok(());
             }
+            // A login does not wait for the check of another, whose connection may hang.
+            match self.check(endpoint, connection).await {
+                Ok(()) => self.has_passed.store(true, Ordering::Relaxed),
+                Err(failure) if self.is_operator && is_forbidden(&failure) => {}
+                Err(failure) => return Err(failure),
+            }
+            Ok(())
         })
     }
 
