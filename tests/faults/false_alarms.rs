@@ -207,6 +207,21 @@ async fn brief_cut_or_one_step_of_login_that_hangs_is_no_outage(backend: Backend
 }
 
 #[tokio::test]
+async fn distant_cluster_that_is_down_fails_no_call() {
+    let cluster = ClusterGroup::behind_proxies();
+    let locks = LockManager::connect(cluster.url()).await.unwrap();
+    for node in cluster.nodes() {
+        node.cli(&["CLUSTER", "DELSLOTS", "0"]);
+    }
+    let is_down = |node: &RedisServer| node.cli(&["CLUSTER", "INFO"]).contains("cluster_state:fail");
+    eventually("CLUSTERDOWN", TIMEOUT, async || cluster.nodes().iter().all(is_down)).await;
+    cluster.proxies().iter().for_each(|proxy| proxy.set_rtt(ms(200)));
+    for call in at_rate(20, 60, async |number| optional(&locks, &[&number.to_string()]).await).await {
+        assert!(!call.output.unwrap());
+    }
+}
+
+#[tokio::test]
 async fn dead_cluster_node_unlocks_no_key_of_another_node() {
     let cluster = ClusterGroup::behind_proxies();
     let [dead, held] = [0, 1].map(|node| cluster.key_on(node, "lock:").replace("lock:", ""));

@@ -58,11 +58,21 @@ pub(super) struct TimeLimits {
     second_attempt: Option<BootInstant>,
     /// How the last request of a call that may run unlocked has failed in this outage.
     last_failure: Option<Away>,
+    seen: Seen,
     excused_pauses: u8,
     was_refused: bool,
     /// The first request that was refused after the deadline, perhaps by a release of this manager.
     met_own_release: Option<Timing>,
     retries: JitteredBackoff,
+}
+
+/// What a call that may run unlocked has seen of the current outage.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Seen {
+    Nothing,
+    Confirmation,
+    /// The server has come back, and the second attempt has begun anew.
+    Recovery,
 }
 
 /// What a call does after a failed request.
@@ -87,6 +97,7 @@ impl TimeLimits {
             failing_since: None,
             second_attempt: None,
             last_failure: None,
+            seen: Seen::Nothing,
             excused_pauses: 0,
             was_refused: false,
             met_own_release: None,
@@ -117,6 +128,7 @@ impl TimeLimits {
         self.failing_since = None;
         self.second_attempt = None;
         self.last_failure = None;
+        self.seen = Seen::Nothing;
     }
 
     /// Records that a request of this call has got a reply.
@@ -148,6 +160,7 @@ impl TimeLimits {
     pub(super) fn skip_to_second_attempt(&mut self, now: BootInstant) {
         if self.second_attempt.is_none() {
             self.last_failure.get_or_insert(Away::Silent);
+            self.seen = self.seen.max(Seen::Confirmation);
             self.begin_second_attempt(now);
         }
     }
@@ -248,11 +261,19 @@ impl TimeLimits {
         now: BootInstant,
         latency: Duration,
     ) -> AfterFailure {
-        let has_met_outage = self.has_met_outage();
+        let is_back = match self.seen {
+            Seen::Nothing => self.has_met_outage() && away == Away::Slow,
+            Seen::Confirmation => !is_prompt(away),
+            Seen::Recovery => false,
+        };
         self.last_failure = Some(away);
+        if from.is_some() {
+            self.seen = self.seen.max(Seen::Confirmation);
+        }
         match self.second_attempt {
             // The server is back, and gets the time to work off its backlog.
-            Some(_) if has_met_outage && away == Away::Slow && from.is_none() => {
+            Some(_) if is_back && from.is_none() => {
+                self.seen = Seen::Recovery;
                 self.begin_second_attempt(timing.replied);
             }
             Some(_) => {}

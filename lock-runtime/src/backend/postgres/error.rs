@@ -102,6 +102,8 @@ impl Refusal<'_> {
         match self.code {
             // Read-only, and starting or stopping. A lock timeout may be about a single key.
             "25006" | "57P03" => Away::Refusing,
+            // A statement timeout, or a cancel of ours that has arrived only after an outage.
+            "57014" => Away::Slow,
             // An operator has set `ALLOW_CONNECTIONS false`.
             "55000" if self.is_fatal => Away::Refusing,
             // Out of memory, disk or connections.
@@ -371,7 +373,7 @@ pub(super) fn unreadable_reply() -> BackendError {
 
 #[cfg(test)]
 mod tests {
-    use Away::{No, Refusing, Unreachable};
+    use Away::{No, Refusing, Slow, Unreachable};
     use WrongPart::{Database, Login, UserAndPassword};
 
     use super::*;
@@ -412,7 +414,7 @@ mod tests {
             (fatal("XX000", "all backend nodes are down"),                       Transient, Unreachable, None),
             (error("XX000", "an internal error"),                                Transient, No,          None),
             (error("55000", "an object is not in the required state"),           Transient, No,          None),
-            (error("57014", "canceling statement due to statement timeout"),     Transient, No,          None),
+            (error("57014", "canceling statement due to statement timeout"),     Transient, Slow,        None),
             (error("40P01", "deadlock detected"),                                Transient, No,          None),
             (error("42P01", "relation \"holder\" does not exist"),               Transient, No,          None),
             (error("42883", "function acquire does not exist"),                  Transient, No,          None),

@@ -23,6 +23,7 @@ use super::script::ScriptCall;
 use crate::backend::{
     Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT,
 };
+use crate::background::latency::MAX_ROUND_TRIP;
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::sync::Mutex;
 
@@ -117,17 +118,20 @@ impl Cluster {
     ) -> Result<Value, CommandError> {
         let mut ask_address: Option<String> = None;
         let mut redirects = 0;
+        // The deadline may cut the last try short, which says less about the cluster than this.
+        let mut refusal: Option<BackendError> = None;
         loop {
             let owner = match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
                 Ok(Ok(owner)) => owner,
                 Ok(Err(failure)) if !failure.is_away() || !can_wait(deadline) => {
                     return Err(failure.into());
                 }
-                Ok(Err(_)) => {
+                Ok(Err(failure)) => {
+                    refusal = Some(failure);
                     retry_delay(deadline).await;
                     continue;
                 }
-                Err(_) => return Err(no_node().into()),
+                Err(_) => return Err(refusal.unwrap_or_else(no_node).into()),
             };
             let version = owner.map_version;
             let other = ask_address.take();
@@ -159,12 +163,20 @@ impl Cluster {
                     }
                     retry_delay(deadline).await;
                     self.0.refresh(version, deadline).await;
+                    if deadline.left() <= deadline.runtime().latency.get() {
+                        return Err(CommandError::Unavailable(failure));
+                    }
+                    refusal = Some(failure);
                 }
-                Err(CommandError::Other(failure)) if failure.kind == BackendErrorKind::Transient => {
+                Err(CommandError::Other(mut failure)) if failure.kind == BackendErrorKind::Transient => {
                     // Return the error, because the script may have run: the caller must decide
                     // whether to retry. Also refresh the slot map, so that a retry finds the new
                     // master if there was a failover.
                     self.refresh_in_background(version, deadline);
+                    if let Some(refusal) = refusal.filter(|_| matches!(failure.away, Away::Silent | Away::Slow)) {
+                        failure.away = refusal.away;
+                        failure.reason = refusal.reason;
+                    }
                     return Err(CommandError::Other(failure));
                 }
                 reply => return reply,
@@ -507,8 +519,10 @@ fn announced_ip(more: &[Value]) -> Option<&Value> {
     field(array(more.get(1)?)?, "ip")
 }
 
+/// Returns true if there is time for a delay, a new slot map, and the reply to another try.
 fn can_wait(deadline: &Deadline) -> bool {
-    deadline.left() > Duration::from_millis(RETRY_DELAY_MS.end * 2)
+    let round_trip = deadline.runtime().latency.get().min(MAX_ROUND_TRIP);
+    deadline.left() > Duration::from_millis(RETRY_DELAY_MS.end * 2) + round_trip * 2
 }
 
 async fn retry_delay(deadline: &Deadline) {
