@@ -115,7 +115,7 @@ function drawFound() {
   ];
   setText("found-title", `Results for ${found.search} at ${new Date(snapshot.readAt).toLocaleTimeString()}`);
   setText("found-notes", [
-    !found.locks.count && "Nobody holds this lock.",
+    !found.locks.count && "No held lock begins with this text.",
     kinds.map(([, matches, kind]) => countFound(matches, kind)).filter(Boolean).join(" · "),
     ...found.warnings.map(warning => `Note: ${warning}.`),
   ].filter(Boolean).join("\n"));

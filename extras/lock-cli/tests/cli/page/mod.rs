@@ -129,7 +129,7 @@ async fn problems_come_first_among_thousand_keys_and_key_can_be_looked_up() {
 
     let input = page.find(Locator::Id("key")).await.unwrap();
     for (key, what) in [
-        ("nothing", "Nobody holds this lock."),
+        ("nothing", "No held lock begins with this text."),
         ("report", "the disk is full"),
         ("mail:1999", "waits for web-1"),
         ("mail:7", "the mailbox 7 is full"),

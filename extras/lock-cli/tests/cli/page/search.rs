@@ -103,7 +103,7 @@ async fn phone_finds_and_releases_locks_that_are_not_listed() {
     }
     button(page, "#found").await.click().await.unwrap();
     page.accept_alert().await.unwrap();
-    until_in(page, "found", "Nobody holds this lock.").await;
+    until_in(page, "found", "No held lock begins with this text.").await;
     assert!(keys_in(page, "found").await.is_empty());
     assert!(locks.inspect("tab\there\u{202e}").await.unwrap().is_none());
 
