@@ -421,7 +421,8 @@ impl LockManagerBuilder {
     /// Limits the number of jobs in the queue (`on_conflict = "queue"`), not counting dead letters.
     /// Default: 10,000,000.
     ///
-    /// When the queue is full, a call whose lock is held returns [`LockError::QueueFull`].
+    /// When the queue is full, enqueueing fails with [`LockError::QueueFull`]. `enqueue_all` needs
+    /// room for a whole batch of up to 1,000 jobs.
     ///
     /// ```
     /// use lock_runtime::LockManager;
@@ -575,7 +576,8 @@ impl LockManagerBuilder {
     /// Limits how long a call waits during an outage, even if its `wait` is longer. The call then
     /// returns [`LockError::Unavailable`], or goes on without its lock if it has
     /// `on_unavailable = "run"`. Zero means a single attempt, but one failure lets no call go on
-    /// without its lock. Default: only `wait` applies.
+    /// without its lock. Default: the limits in
+    /// [`guide::getting_started`](crate::guide::getting_started).
     ///
     /// Detecting a hung server takes up to 2 s longer, and the second attempt of such a call adds
     /// 1.5 s or ten round trips. The time to connect counts too, so allow a second or more for a

@@ -29,7 +29,7 @@ use crate::request::guard::LockGuard;
 /// | `on_lost = "continue"` | [`continue_when_lost`](Self::continue_when_lost) |
 /// | `once = "24h"` | `run_once` |
 /// | `keys = list`; an empty list runs the body without a lock | [`lock_all`](LockManager::lock_all); an empty list is an error |
-/// | `on_conflict = "queue"`, `compensate` | none |
+/// | `on_conflict = "queue"`, `on_timeout`, `on_unavailable`, `compensate` | none |
 ///
 /// For a leader, use [`LockManager::election`], and for a periodic job [`LockManager::schedule`].
 ///

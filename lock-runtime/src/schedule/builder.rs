@@ -84,7 +84,9 @@ impl Schedule {
     /// Sets the pause between a tick's first failure and its next attempt, on any replica. As for
     /// jobs, it doubles after each failure until it reaches a minute, and a delay of a minute or
     /// more does not grow. It has no jitter. It must be above zero, and at most 100 years.
-    /// Default: 1 s, which doubles up to an hour.
+    ///
+    /// By default, the pause grows from 1 s to an hour. So for a tick that keeps failing, a short
+    /// delay means more attempts than the default does.
     ///
     /// After a crash, the pause counts from the start of the run. The next tick does not wait for
     /// it.

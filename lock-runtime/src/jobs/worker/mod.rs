@@ -153,7 +153,7 @@ impl Worker {
         self
     }
 
-    /// Sets the time after which other workers take over the jobs of a worker that was killed. The
+    /// Sets the time after which other workers take over the jobs of this one, if it is killed. The
     /// default is 30 s, the minimum 500 ms.
     ///
     /// Such a job also waits for its old locks to expire. So this time caps the manager's default
