@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::backend::transfer::is_large;
 use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim, posted, runtime_ended};
 use crate::background::clock::BootInstant;
 use crate::context::transfers::Transfer;
@@ -21,9 +20,9 @@ use crate::sync::Mutex;
 const SHARED_BYTES: usize = 64 * 1024;
 /// A result of this size takes little more room than its request.
 const SMALL_RESULT_LEN: usize = 1024;
-/// A link is slow if a result has taken this long, at less than [`FAST_BYTES_PER_MS`].
-const SLOW_TRANSFER: Duration = Duration::from_millis(400);
-const FAST_BYTES_PER_MS: u128 = 1_000;
+/// A lone request may take this many, and so saves a round trip. On the slowest link, they delay
+/// other requests by half a second.
+const LONE_BYTES: usize = 256 * 1024;
 
 #[derive(Default)]
 pub(super) struct LargeResults {
@@ -35,8 +34,6 @@ pub(super) struct State {
     /// The keys with requests in flight.
     pub(super) by_name: BTreeMap<String, InFlight>,
     requests: usize,
-    /// Unless this is true, a lone request takes a result of any size, and so saves a round trip.
-    may_be_slow_link: bool,
 }
 
 /// The requests in flight for one key.
@@ -62,7 +59,6 @@ pub(super) struct Lookup {
     keys: Keys,
     /// The longest result that the acquire may bring along.
     max_len: usize,
-    has_reply: bool,
     fetch: Arc<Fetch>,
     /// `Some` if it is this request's turn to fetch the result for the others.
     last: Option<OwnedMutexGuard<Option<Fetched>>>,
@@ -72,8 +68,8 @@ impl LargeResults {
     pub(super) fn begin(self: &Arc<Self>, claim: &Claim) -> Box<Lookup> {
         let mut state = self.state.lock();
         state.requests += 1;
-        let share = if state.requests == 1 && !state.may_be_slow_link {
-            usize::MAX
+        let share = if state.requests == 1 {
+            LONE_BYTES
         } else {
             SHARED_BYTES / state.requests
         };
@@ -83,21 +79,9 @@ impl LargeResults {
             results: Arc::clone(self),
             keys: claim.keys.clone(),
             max_len: share.max(SMALL_RESULT_LEN),
-            has_reply: false,
             fetch: Arc::clone(&in_flight.fetch),
             last: Arc::clone(&in_flight.fetch).try_lock_owned().ok(),
         })
-    }
-
-    fn record_transfer(&self, bytes: usize, took: Duration) {
-        if !is_large(bytes) {
-            return;
-        }
-        if bytes as u128 >= took.as_millis() * FAST_BYTES_PER_MS {
-            self.state.lock().may_be_slow_link = false;
-        } else if took >= SLOW_TRANSFER {
-            self.state.lock().may_be_slow_link = true;
-        }
     }
 }
 
@@ -105,8 +89,6 @@ impl Drop for Lookup {
     fn drop(&mut self) {
         let mut state = self.results.state.lock();
         state.requests -= 1;
-        // A large reply may still be on its way, and the next one must not queue up behind it.
-        state.may_be_slow_link |= self.max_len == usize::MAX && !self.has_reply;
         let name = self.keys.first().name();
         match state.by_name.get_mut(name) {
             Some(in_flight) if in_flight.requests > 1 => in_flight.requests -= 1,
@@ -126,13 +108,10 @@ impl Lookup {
 
     /// Shares the reply to a request that was `sent` then with the lookups that wait for their
     /// turn.
-    pub(super) fn record(&mut self, sent: BootInstant, replied: BootInstant, reply: &Acquired) {
-        self.has_reply = true;
-        let Acquired::Cached(record) = reply else {
-            return;
-        };
-        self.results.record_transfer(record.len(), replied.since(sent));
-        if let Some(last) = &mut self.last {
+    pub(super) fn record(&mut self, sent: BootInstant, reply: &Acquired) {
+        if let Acquired::Cached(record) = reply
+            && let Some(last) = &mut self.last
+        {
             let record = Arc::clone(record);
             **last = Some(Fetched { sent, record });
         }
@@ -160,7 +139,7 @@ impl Lookup {
             let backend = &leases.context.backend;
             let reply = backend.adopt_acquire(claim, &acquire, timeout, posted.take()).await?;
             let since = clock.now();
-            self.record(sent, since, &reply);
+            self.record(sent, &reply);
             let Acquired::LargeResult { bytes } = reply else {
                 return Ok(reply);
             };
@@ -172,13 +151,15 @@ impl Lookup {
             }
             let transfer = Transfer {
                 bytes,
+                node: backend.node_of(claim.name()),
+                is_bulk: false,
                 patience: timeout,
                 since,
             };
             // The result may have expired meanwhile, and then the lock decides.
             if let Some(Fetched { sent, record }) = fetch(leases, claim, transfer).await? {
                 let reply = Acquired::Cached(record);
-                self.record(sent, clock.now(), &reply);
+                self.record(sent, &reply);
                 return Ok(reply);
             }
             sent = clock.now();
@@ -187,9 +168,8 @@ impl Lookup {
 
     /// Reuses a result only if it was requested after the call `began`. `forget` may have deleted
     /// an older one.
-    fn fetched_since(&mut self, began: BootInstant) -> Option<Acquired> {
+    fn fetched_since(&self, began: BootInstant) -> Option<Acquired> {
         let fetched = self.last.as_deref()?.as_ref().filter(|fetched| fetched.sent >= began)?;
-        self.has_reply = true;
         Some(Acquired::Cached(Arc::clone(&fetched.record)))
     }
 }
@@ -198,6 +178,7 @@ impl Lookup {
 async fn fetch(leases: &Arc<ActiveLeases>, claim: &Claim, transfer: Transfer) -> BackendResult<Option<Fetched>> {
     let (mut caller, reply) = oneshot::channel();
     let name = claim.name().to_owned();
+    let bytes = transfer.bytes;
     let context = Arc::clone(&leases.context);
     let background = Arc::clone(&leases.background);
     leases.background.spawn(async move {
@@ -211,7 +192,7 @@ async fn fetch(leases: &Arc<ActiveLeases>, claim: &Claim, transfer: Transfer) ->
             let turn = turn?;
             let results = context.capabilities.results.as_ref().ok_or_else(runtime_ended)?;
             let sent = background.clock.now();
-            let record = results.fetch(&name, transfer.bytes, turn.timeout).await;
+            let record = results.fetch(&name, bytes, turn.timeout).await;
             turn.end(&record);
             let record = record?.map(Arc::from);
             Ok(record.map(|record| Fetched { sent, record }))

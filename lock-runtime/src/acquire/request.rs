@@ -231,7 +231,7 @@ impl Postable for Asking {
         };
         #[cfg(feature = "once")]
         if let Some(lookup) = &mut self.lookup {
-            lookup.record(self.request.sent, at, &reply);
+            lookup.record(self.request.sent, &reply);
         }
         self.finish(Ok(reply), at)
     }

@@ -4,10 +4,14 @@
 //! and the renewals behind them too. So they queue here, and the time of each counts from its turn.
 //! Lock requests and renewals take no turn.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use futures_util::future::OptionFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::backend::transfer::{is_large, transfer_time};
 use crate::backend::{Away, BackendError, BackendResult, REPLY_GRACE, runtime_ended};
@@ -21,17 +25,33 @@ use crate::sync::Mutex;
 const SMALL_BUDGET: u32 = 256 * 1024;
 /// A larger transfer takes the whole budget.
 pub(crate) const LARGE_BUDGET: u32 = 512 * 1024;
+/// Redis takes no larger value, whatever `max_job_size` is.
+#[cfg(feature = "queue")]
+const MAX_TRANSFER_BYTES: usize = 512 * 1024 * 1024;
 
-/// Each size has a budget of its own, so that a single job does not wait behind a hundred lists.
+/// Each size has a budget of its own, so that a single job does not wait behind a hundred lists. So
+/// has each node of a cluster, so that a dead one holds up no other.
+#[derive(Default)]
 pub(crate) struct Transfers {
-    small: Budget,
-    large: Budget,
+    budgets: Mutex<BTreeMap<BudgetName, Arc<Budget>>>,
+    /// The bytes in flight of all budgets.
+    total: Arc<AtomicUsize>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BudgetName {
+    is_large: bool,
+    node: Option<Arc<str>>,
 }
 
 /// A request that has, or asks for, jobs or a result.
-#[derive(Clone, Copy)]
 pub(crate) struct Transfer {
     pub(crate) bytes: usize,
+    /// The cluster node that has the result.
+    pub(crate) node: Option<Arc<str>>,
+    /// True for new jobs. Only one such transfer at a time competes with the others, so that
+    /// producers starve neither workers nor calls.
+    pub(crate) is_bulk: bool,
     /// How long it may wait for a server that answers nothing.
     pub(crate) patience: Duration,
     /// When its caller began to wait.
@@ -39,20 +59,23 @@ pub(crate) struct Transfer {
 }
 
 /// The right to send a [`Transfer`]. Keep it until the reply, even if the caller has gone.
-pub(crate) struct Turn<'a> {
+pub(crate) struct Turn {
     /// The time for the request and its retries.
     pub(crate) timeout: Duration,
-    budget: &'a Budget,
+    budget: Arc<Budget>,
     bytes: usize,
     clock: Clock,
-    _room: SemaphorePermit<'a>,
+    _room: OwnedSemaphorePermit,
 }
 
 struct Budget {
     bytes: u32,
     /// Has a permit for each byte, and serves in the order of arrival.
-    room: Semaphore,
+    room: Arc<Semaphore>,
+    /// The bulk transfer that has this may wait for room.
+    next_bulk: tokio::sync::Mutex<()>,
     progress: Mutex<Progress>,
+    total: Arc<AtomicUsize>,
 }
 
 #[derive(Default)]
@@ -63,101 +86,93 @@ struct Progress {
     failure: Option<BackendError>,
 }
 
-impl Default for Transfers {
-    fn default() -> Self {
-        Self {
-            small: Budget::new(SMALL_BUDGET),
-            large: Budget::new(LARGE_BUDGET),
-        }
-    }
-}
-
 impl Transfers {
     /// Waits for as long as the server answers other transfers. After an error, nothing may be
     /// sent.
     ///
     /// Poll this on the background thread: a caller that is not polled would keep its room from
     /// the others. Cancel safe.
-    pub(crate) async fn turn(&self, transfer: Transfer, runtime: &BackgroundRuntime) -> BackendResult<Turn<'_>> {
-        let (budget, other) = if is_large(transfer.bytes) {
-            (&self.large, &self.small)
-        } else {
-            (&self.small, &self.large)
-        };
+    pub(crate) async fn turn(&self, transfer: Transfer, runtime: &BackgroundRuntime) -> BackendResult<Turn> {
+        let budget = self.budget_for(&transfer);
         let permits = u32::try_from(transfer.bytes).unwrap_or(u32::MAX).min(budget.bytes);
-        let (room, has_waited) = match budget.room.try_acquire_many(permits) {
+        let (room, has_waited) = match Arc::clone(&budget.room).try_acquire_many_owned(permits) {
             Ok(room) => (room, false),
-            Err(_) => (
-                Box::pin(budget.wait_for(permits, transfer, other, runtime)).await?,
-                true,
-            ),
+            Err(_) => (Box::pin(budget.wait_for(permits, &transfer, runtime)).await?, true),
         };
-        let more_bytes = transfer.bytes + other.bytes_ahead();
-        let mut progress = budget.progress.lock();
-        let timeout = progress.deadline(transfer, more_bytes).since(runtime.clock.now());
+        let timeout = budget.deadline(&transfer, transfer.bytes).since(runtime.clock.now());
         // A request without time for its reply would only leave its outcome unknown.
-        if timeout < MIN_STALL_TIMEOUT && (has_waited || progress.failure.is_some()) {
-            return Err(progress.not_sent());
+        if timeout < MIN_STALL_TIMEOUT {
+            let progress = budget.progress.lock();
+            if has_waited || progress.failure.is_some() {
+                return Err(progress.not_sent());
+            }
         }
-        progress.bytes_in_flight += transfer.bytes;
-        Ok(Turn {
+        let mut turn = Turn {
             timeout: timeout.max(REPLY_GRACE),
             budget,
-            bytes: transfer.bytes,
+            bytes: 0,
             clock: runtime.clock,
             _room: room,
-        })
+        };
+        turn.count(transfer.bytes);
+        Ok(turn)
+    }
+
+    fn budget_for(&self, transfer: &Transfer) -> Arc<Budget> {
+        let name = BudgetName {
+            is_large: is_large(transfer.bytes),
+            node: transfer.node.clone(),
+        };
+        let bytes = if name.is_large { LARGE_BUDGET } else { SMALL_BUDGET };
+        let new_budget = || {
+            Arc::new(Budget {
+                bytes,
+                room: Arc::new(Semaphore::new(bytes as usize)),
+                next_bulk: tokio::sync::Mutex::default(),
+                progress: Mutex::default(),
+                total: Arc::clone(&self.total),
+            })
+        };
+        Arc::clone(self.budgets.lock().entry(name).or_insert_with(new_budget))
     }
 }
 
 impl Budget {
-    fn new(bytes: u32) -> Self {
-        Self {
-            bytes,
-            room: Semaphore::new(bytes as usize),
-            progress: Mutex::default(),
-        }
-    }
-
-    /// Returns the bytes that a transfer of the other size may have to wait for. On PostgreSQL, the
-    /// two share a session. Half of them count, because the time for a byte has that margin.
-    fn bytes_ahead(&self) -> usize {
-        self.progress.lock().bytes_in_flight / 2
-    }
-
     async fn wait_for(
         &self,
         permits: u32,
-        transfer: Transfer,
-        other: &Self,
+        transfer: &Transfer,
         runtime: &BackgroundRuntime,
-    ) -> BackendResult<SemaphorePermit<'_>> {
-        let mut room = pin!(self.room.acquire_many(permits));
-        let give_up_at = || {
-            let more_bytes = other.bytes_ahead();
-            self.progress.lock().deadline(transfer, more_bytes)
-        };
+    ) -> BackendResult<OwnedSemaphorePermit> {
+        let mut room = pin!(async {
+            let _next = OptionFuture::from(transfer.is_bulk.then(|| self.next_bulk.lock())).await;
+            Arc::clone(&self.room).acquire_many_owned(permits).await
+        });
         loop {
-            let deadline = give_up_at();
+            let deadline = self.deadline(transfer, 0);
             if let Ok(room) = runtime.timeout_at(deadline, room.as_mut()).await {
                 return room.map_err(|_| runtime_ended());
             }
-            if runtime.is_stopped() || give_up_at() <= deadline {
+            if runtime.is_stopped() || self.deadline(transfer, 0) <= deadline {
                 return Err(self.progress.lock().not_sent());
             }
         }
     }
+
+    /// Returns when `transfer` gives up, if it needs `more_bytes` and those in flight. Its time
+    /// counts from the last answer, so that all transfers give up together in an outage.
+    fn deadline(&self, transfer: &Transfer, more_bytes: usize) -> BootInstant {
+        let progress = self.progress.lock();
+        // The other budgets share the link, and on PostgreSQL the session. Half of their bytes
+        // count, because the time for a byte has that margin.
+        let elsewhere = self.total.load(Ordering::Relaxed) - progress.bytes_in_flight;
+        let needed = transfer_time(progress.bytes_in_flight + more_bytes + elsewhere / 2) + REPLY_GRACE;
+        let start = progress.answered_at.unwrap_or(transfer.since).max(transfer.since);
+        start.plus(transfer.patience.max(needed))
+    }
 }
 
 impl Progress {
-    /// Returns when `transfer` gives up, if it needs `more_bytes` and those in flight. Its time
-    /// counts from the last answer, so that all transfers give up together in an outage.
-    fn deadline(&self, transfer: Transfer, more_bytes: usize) -> BootInstant {
-        let start = self.answered_at.unwrap_or(transfer.since).max(transfer.since);
-        let needed = transfer_time(self.bytes_in_flight + more_bytes) + REPLY_GRACE;
-        start.plus(transfer.patience.max(needed))
-    }
-
     fn not_sent(&self) -> BackendError {
         let reason = "not sent, because earlier requests with jobs or results have had no answer";
         match &self.failure {
@@ -167,7 +182,24 @@ impl Progress {
     }
 }
 
-impl Turn<'_> {
+impl Turn {
+    fn count(&mut self, bytes: usize) {
+        let mut progress = self.budget.progress.lock();
+        progress.bytes_in_flight += bytes;
+        self.budget.total.fetch_add(bytes, Ordering::Relaxed);
+        self.bytes += bytes;
+    }
+
+    /// Gives a new timeout to a reply that has kept arriving for all of the old one, and may have
+    /// `max_bytes`. Those who wait for a turn get that time too.
+    #[cfg(feature = "queue")]
+    pub(crate) fn grow(&mut self, max_bytes: usize) {
+        let max_bytes = max_bytes.min(MAX_TRANSFER_BYTES);
+        self.count(max_bytes);
+        self.budget.progress.lock().answered_at = Some(self.clock.now());
+        self.timeout = transfer_time(max_bytes) + REPLY_GRACE;
+    }
+
     /// Passes the turn on. `reply` is the outcome of the request, after its retries.
     pub(crate) fn end<T>(self, reply: &BackendResult<T>) {
         let mut progress = self.budget.progress.lock();
@@ -181,9 +213,11 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Turn {
     fn drop(&mut self) {
-        self.budget.progress.lock().bytes_in_flight -= self.bytes;
+        let mut progress = self.budget.progress.lock();
+        progress.bytes_in_flight -= self.bytes;
+        self.budget.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -200,15 +234,23 @@ mod tests {
     /// Starts the transfers together. The server answers each after its milliseconds, or never.
     /// Returns when each has ended, and whether it was sent.
     async fn ends(all: &[(usize, Option<u64>)]) -> Vec<(u128, bool)> {
+        ends_with(all, |_, _| {}).await
+    }
+
+    /// `change` gets each transfer with its index.
+    async fn ends_with(all: &[(usize, Option<u64>)], change: fn(usize, &mut Transfer)) -> Vec<(u128, bool)> {
         let runtime = BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current());
         let transfers = Transfers::default();
         let began = Instant::now();
-        let send = async |&(bytes, takes): &(usize, Option<u64>)| {
-            let transfer = Transfer {
+        let send = async |(index, &(bytes, takes)): (usize, &(usize, Option<u64>))| {
+            let mut transfer = Transfer {
                 bytes,
+                node: None,
+                is_bulk: false,
                 patience: Duration::from_secs(4),
                 since: runtime.clock.now(),
             };
+            change(index, &mut transfer);
             let turn = transfers.turn(transfer, &runtime).await;
             let is_sent = turn.is_ok();
             if let Ok(turn) = turn {
@@ -219,7 +261,7 @@ mod tests {
             }
             (began.elapsed().as_millis() / 100 * 100, is_sent)
         };
-        join_all(all.iter().map(send)).await
+        join_all(all.iter().enumerate().map(send)).await
     }
 
     #[tokio::test(start_paused = true)]
@@ -232,6 +274,22 @@ mod tests {
     async fn transfer_outwaits_larger_one_and_small_one_passes_both() {
         let all = [(4 * MIB, Some(9_000)), (BATCH, Some(1_000)), (100, Some(100))];
         assert_eq!(ends(&all).await, [(9_000, true), (10_000, true), (100, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_one_waiting_list_is_ahead_of_result() {
+        let ends = ends_with(&[(BATCH, Some(1_000)); 5], |index, transfer| {
+            transfer.is_bulk = index < 4
+        })
+        .await;
+        assert_eq!(ends, [1_000, 2_000, 4_000, 5_000, 3_000].map(|end| (end, true)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dead_node_holds_up_no_other() {
+        let on_own_node = |index: usize, transfer: &mut Transfer| transfer.node = Some(index.to_string().into());
+        let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], on_own_node).await;
+        assert_eq!(ends, [(4_000, true), (100, true)]);
     }
 
     #[tokio::test(start_paused = true)]

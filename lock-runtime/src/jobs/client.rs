@@ -16,6 +16,7 @@ use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::context::ManagerContext;
+use crate::context::transfers::{LARGE_BUDGET, Transfer, Turn};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
@@ -24,6 +25,9 @@ use crate::telemetry::Telemetry;
 /// The timeout of a job backend request, including its retries. It is below 5 s, because a user's
 /// call must fail within that time if the backend is unavailable.
 pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// What a reply with jobs counts as, if nothing is known of their size.
+pub(super) const UNKNOWN_SIZE: usize = LARGE_BUDGET as usize;
 
 #[derive(Clone)]
 pub(super) struct JobClient {
@@ -125,6 +129,43 @@ impl JobClient {
         request: Q,
     ) -> impl Future<Output = BackendResult<T>> + Send + use<T, Q> {
         self.retry_request(timeout, timeout, request)
+    }
+
+    /// Waits for the turn of a reply that is expected to have up to `bytes` of jobs. See
+    /// [`Transfers::turn`](crate::context::transfers::Transfers::turn).
+    pub(super) async fn turn_to_download(&self, bytes: usize) -> BackendResult<Turn> {
+        let transfer = Transfer {
+            bytes,
+            node: None,
+            is_bulk: false,
+            patience: CALLER_TIMEOUT,
+            since: self.background.clock.now(),
+        };
+        self.context.transfers.turn(transfer, &self.background).await
+    }
+
+    /// Retries `request`, whose reply has up to `limit` bytes of jobs, and then one more job.
+    ///
+    /// Only a server that is still answering at the end of the turn gets the time for that much.
+    /// Otherwise it would take very long to notice an outage.
+    pub(super) async fn download<T: Send + 'static>(
+        &self,
+        mut turn: Turn,
+        limit: usize,
+        request: impl StoreRequest<T>,
+    ) -> BackendResult<T> {
+        let request = Arc::new(request);
+        let attempt = |timeout| {
+            let request = Arc::clone(&request);
+            self.retry_transfer(timeout, move |store, timeout| request(store, timeout))
+        };
+        let mut reply = attempt(turn.timeout).await;
+        if matches!(&reply, Err(failure) if failure.away == Away::Slow && failure.applied == Applied::Unknown) {
+            turn.grow(limit.saturating_add(self.context.queue.max_payload_bytes));
+            reply = attempt(turn.timeout).await;
+        }
+        turn.end(&reply);
+        reply
     }
 
     fn retry_request<T: Send + 'static, Q: StoreRequest<T>>(

@@ -1,9 +1,11 @@
 //! [`Operation`]: one operation of the application on the queue, which a shutdown either refuses
 //! before it has sent anything, or waits for.
 
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::client::{CALLER_TIMEOUT, JobClient, StoreRequest};
+use super::client::{CALLER_TIMEOUT, JobClient, StoreRequest, task_stopped};
 use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::hold::{nesting, refusals};
@@ -73,6 +75,33 @@ impl Operation {
             reply
         };
         let reply = client.request_with(CALLER_TIMEOUT, request, read).await;
+        reply.map_err(|failure| client.error(None, failure))
+    }
+
+    /// Like [`JobClient::download`], once a reply of `bytes` has its turn.
+    pub(super) async fn download<T: Send + 'static>(
+        self,
+        bytes: usize,
+        limit: usize,
+        request: impl StoreRequest<T>,
+    ) -> Result<T, LockError> {
+        let client = self.client.clone();
+        let (mut caller, reply) = oneshot::channel();
+        client.background.spawn(async move {
+            // All branches are cancel safe.
+            let turn = tokio::select! {
+                biased;
+                () = caller.closed() => return,
+                turn = self.client.turn_to_download(bytes) => turn,
+                () = self.too_late() => return drop(caller.send(None)),
+            };
+            let reply = async { self.client.download(turn?, limit, request).await };
+            drop(caller.send(Some(reply.await)));
+            drop(self);
+        });
+        // See `JobClient::in_background` for the budget.
+        let reply = unconstrained(reply).await.unwrap_or_else(|_| Some(Err(task_stopped())));
+        let reply = reply.ok_or_else(|| refusals::refuse(&client.context, None))?;
         reply.map_err(|failure| client.error(None, failure))
     }
 }

@@ -34,6 +34,8 @@ pub(super) async fn store_result(
     };
     let transfer = Transfer {
         bytes: result.record.len(),
+        node: context.backend.node_of(lease.claim.name()),
+        is_bulk: false,
         patience: lease.options.ttl,
         since: background.clock.now(),
     };

@@ -45,7 +45,7 @@ async fn call_shares_only_fetch_sent_after_it_began() {
         acquirer.large_results.state.lock().by_name.is_empty(),
         "the result was not freed"
     );
-    assert_eq!(limits(&backend), [usize::MAX, 32_768, 21_845, 16_384]);
+    assert_eq!(limits(&backend), [262_144, 32_768, 21_845, 16_384]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -62,16 +62,4 @@ async fn call_asks_again_if_result_has_gone_before_its_fetch() {
     let backend = MockBackend::default().acquires([too_long(), copy("next")]);
     let (_, manager) = backend.fetches([(ms(10), Ok(None))]).manager();
     assert_eq!(result_of(&manager, 0).await, "next");
-}
-
-#[tokio::test(start_paused = true)]
-async fn lone_call_takes_any_result_unless_link_is_slow() {
-    let large = "x".repeat(1_000_000);
-    let slow = (ms(2_000), Ok(Acquired::Cached(large.as_str().into())));
-    let backend = MockBackend::default().acquires([copy(&large), slow, too_long(), copy(&large)]);
-    let (backend, manager) = backend.fetches([fetched(&large)]).manager();
-    for _ in 0..4 {
-        result_of(&manager, 1).await;
-    }
-    assert_eq!(limits(&backend), [usize::MAX, usize::MAX, 65_536, usize::MAX]);
 }

@@ -594,8 +594,8 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply>;
 
-    /// Like [`find`](Self::find), but the record may have an empty payload.
-    fn find_state(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {
+    /// Like [`find`](Self::find), but a payload above `max_len` bytes may be left empty.
+    fn find_small(&self, id: Uuid, _max_len: usize, timeout: Duration) -> BackendFuture<'_, FindReply> {
         self.find(id, timeout)
     }
 

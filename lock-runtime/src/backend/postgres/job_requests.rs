@@ -105,8 +105,8 @@ pub(super) enum Request<'a> {
     },
     Find {
         id: Uuid,
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        omits_payload: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        max_payload_len: Option<usize>,
     },
     Cancel {
         id: Uuid,

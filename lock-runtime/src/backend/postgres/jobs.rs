@@ -190,13 +190,13 @@ impl JobBackend for PostgresJobBackend {
     }
 
     fn find(&self, id: Uuid, timeout: Duration) -> Reply<FindReply> {
-        let omits_payload = false;
-        read(self.query(Request::Find { id, omits_payload }, timeout), found)
+        let max_payload_len = None;
+        read(self.query(Request::Find { id, max_payload_len }, timeout), found)
     }
 
-    fn find_state(&self, id: Uuid, timeout: Duration) -> Reply<FindReply> {
-        let omits_payload = true;
-        read(self.query(Request::Find { id, omits_payload }, timeout), found)
+    fn find_small(&self, id: Uuid, max_len: usize, timeout: Duration) -> Reply<FindReply> {
+        let max_payload_len = Some(max_len);
+        read(self.query(Request::Find { id, max_payload_len }, timeout), found)
     }
 
     fn cancel(&self, id: Uuid, timeout: Duration) -> Reply<Cancellation> {

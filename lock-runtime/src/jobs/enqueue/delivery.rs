@@ -95,6 +95,8 @@ async fn send(operation: Operation, jobs: Vec<NewJob>, origins: Arc<[Origin]>, m
     let client = &operation.client;
     let transfer = Transfer {
         bytes: jobs.iter().map(NewJob::bytes).sum(),
+        node: None,
+        is_bulk: true,
         patience: client.call_timeout(),
         since: client.background.clock.now(),
     };

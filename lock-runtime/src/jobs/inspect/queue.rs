@@ -15,7 +15,7 @@ use crate::duration::millis;
 use crate::error::{LockError, Private, Reentry};
 use crate::hold::{nesting, refusals};
 use crate::job_id::JobId;
-use crate::jobs::client::{JobClient, StoreRequest};
+use crate::jobs::client::{JobClient, StoreRequest, UNKNOWN_SIZE};
 use crate::jobs::declare::return_type::Queued;
 use crate::jobs::enqueue::captured_call::{CapturedCall, capture};
 use crate::jobs::enqueue::future::Enqueue;
@@ -28,6 +28,10 @@ use crate::manager::LockManager;
 /// The most dead letters that one request moves or deletes. A long script would block the server.
 const DEAD_JOBS_PER_REQUEST: u32 = 200;
 const MAX_LISTED: u32 = 1_000;
+/// No backend adds a job to a page that has this many bytes of them.
+const MAX_PAGE_BYTES: usize = 8 * 1024 * 1024;
+/// Many jobs of this size can be read at once. A larger one takes a second round trip.
+const SMALL_JOB_BYTES: usize = 4 * 1024;
 /// How often `Queue::wait` polls the job's state. It polls because the notification that the job
 /// has ended can be lost.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -248,7 +252,11 @@ impl Queue {
     /// See [`Queue`].
     pub async fn list(&self, state: JobState, offset: u64, limit: u32) -> Result<Vec<Job>, LockError> {
         let limit = limit.min(MAX_LISTED);
-        let page = self.request(move |store, timeout| store.list(state, offset, limit, timeout));
+        let page = self
+            .begin()?
+            .download(UNKNOWN_SIZE, MAX_PAGE_BYTES, move |store, timeout| {
+                store.list(state, offset, limit, timeout)
+            });
         Ok(page.await?.into_iter().map(Job::new).collect())
     }
 
@@ -323,7 +331,7 @@ impl Queue {
         let mut interval = client.store.poll_interval().map(|it| it.min(WAIT_POLL_INTERVAL));
         let settled_by = Deadline::after(&client.background, WAIT_POLL_INTERVAL);
         loop {
-            let found = self.request(move |store, timeout| store.find_state(id.0, timeout));
+            let found = self.request(move |store, timeout| store.find_small(id.0, 0, timeout));
             match found.await? {
                 FindReply::Job(record) if record.state == JobState::Dead => {
                     return Ok(JobOutcome::Dead {
@@ -458,7 +466,17 @@ impl Queue {
     }
 
     async fn find(&self, id: JobId) -> Result<FindReply, LockError> {
-        self.request(move |store, timeout| store.find(id.0, timeout)).await
+        let operation = self.begin()?;
+        let small = operation.clone().download(SMALL_JOB_BYTES, 0, move |store, timeout| {
+            store.find_small(id.0, SMALL_JOB_BYTES, timeout)
+        });
+        match small.await? {
+            FindReply::Job(record) if record.payload.is_empty() => {
+                let whole = operation.download(UNKNOWN_SIZE, 0, move |store, timeout| store.find(id.0, timeout));
+                whole.await
+            }
+            found => Ok(found),
+        }
     }
 
     pub(crate) async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {

@@ -49,7 +49,7 @@ pub(super) async fn until_idle(context: Arc<WorkerContext>, client: JobClient) {
 /// Lists the jobs only if the `last` finding may be out of date, because the lists can be large.
 async fn look(context: &WorkerContext, client: &JobClient, last: Finding) -> BackendResult<Finding> {
     if let Finding::Job { id, state, counts } = last
-        && let FindReply::Job(job) = client.request(move |store, timeout| store.find(id, timeout)).await?
+        && let FindReply::Job(job) = client.request(move |store, timeout| store.find_small(id, 0, timeout)).await?
         && job.state == state
         && !is_retry(context, &job)
         // Only a due job can be behind another, whose failure would block it.

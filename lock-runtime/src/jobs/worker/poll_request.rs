@@ -7,8 +7,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::job_lease::{JobLease, JobLeases};
 use crate::backend::BackendResult;
 use crate::backend::jobs::{LARGE_REPLY_BYTES, LeaseJobsRequest, LeasedJob, LeasedJobs, ReplySize};
-use crate::context::transfers::Transfer;
-use crate::jobs::client::CALLER_TIMEOUT;
+use crate::jobs::client::{CALLER_TIMEOUT, UNKNOWN_SIZE};
 
 #[derive(Default)]
 pub(super) struct PollReply {
@@ -58,26 +57,21 @@ async fn send(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> BackendResu
     let clock = client.background.clock;
     let turn = match request.reply_size {
         ReplySize::Small => None,
-        ReplySize::Large => {
-            let transfer = Transfer {
-                bytes: LARGE_REPLY_BYTES.saturating_add(client.context.queue.max_payload_bytes),
-                patience: CALLER_TIMEOUT,
-                since: clock.now(),
-            };
-            let turn = client.context.transfers.turn(transfer, &client.background);
-            match leases.unless_stopping(turn).await {
-                Some(turn) => Some(turn?),
-                None => return Ok(PollReply::default()),
-            }
-        }
+        ReplySize::Large => match leases.unless_stopping(client.turn_to_download(UNKNOWN_SIZE)).await {
+            Some(turn) => Some(turn?),
+            None => return Ok(PollReply::default()),
+        },
     };
-    let timeout = turn.as_ref().map_or(CALLER_TIMEOUT, |turn| turn.timeout);
     let sent = clock.now();
-    let reply = client.retry_transfer(timeout, move |store, timeout| store.lease(&request, timeout));
-    let reply = reply.await;
-    if let Some(turn) = turn {
-        turn.end(&reply);
-    }
+    let reply = if let Some(turn) = turn {
+        let download = client.download(turn, LARGE_REPLY_BYTES, move |store, timeout| {
+            store.lease(&request, timeout)
+        });
+        download.await
+    } else {
+        let small = client.retry_transfer(CALLER_TIMEOUT, move |store, timeout| store.lease(&request, timeout));
+        small.await
+    };
     let mut reply = reply?;
     let jobs = std::mem::take(&mut reply.leased);
     let leased = jobs.into_iter().map(|job| (JobLease::new(leases, &job, sent), job));

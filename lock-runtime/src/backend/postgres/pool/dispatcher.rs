@@ -140,7 +140,7 @@ impl Dispatcher {
     }
 
     /// While the job queue is locked, each change in flight waits for its own lock timeout. Reads
-    /// need no lock, so they go with the lock requests instead, one batch at a time.
+    /// and results need no such lock, so they go with the lock requests, one batch at a time.
     fn divert_reads(&mut self) {
         let jobs = &mut self.entries.jobs;
         let Some(session) = &mut jobs.session else {
@@ -151,9 +151,9 @@ impl Dispatcher {
         if !would_wait {
             return;
         }
-        session.give_up(|kind| kind == Kind::Read);
+        session.give_up(Kind::can_pass_job_queue);
         if let Some(session) = &self.carrier(Purpose::Locks).session
-            && session.awaited().any(|statement| statement.kind == Kind::Read)
+            && session.awaited().any(|statement| statement.kind.can_pass_job_queue())
         {
             return;
         }

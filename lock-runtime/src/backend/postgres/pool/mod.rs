@@ -65,6 +65,11 @@ impl Kind {
     pub(super) const fn of_result(bytes: usize) -> Self {
         if is_large(bytes) { Self::LargeResult } else { Self::Lock }
     }
+
+    /// Returns true for a request on the session of jobs that needs no lock on the job queue.
+    const fn can_pass_job_queue(self) -> bool {
+        matches!(self, Self::Read | Self::LargeResult)
+    }
 }
 
 /// A handle to await the reply to a request that is queued in a [`Pool`] or running on the

@@ -77,7 +77,7 @@ impl RequestQueue {
 
     pub(super) fn move_reads_to(&mut self, other: &mut Self) {
         for queued in std::mem::take(&mut self.requests) {
-            if queued.kind == Kind::Read {
+            if queued.kind.can_pass_job_queue() {
                 other.push(queued);
             } else {
                 self.push(queued);

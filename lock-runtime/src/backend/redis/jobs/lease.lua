@@ -77,8 +77,12 @@ if #overdue == MAX_ADMITTED and leasable < #tokens then
 end
 
 local dead = {}
+local dead_bytes = 0
+-- The payload only names the function in a log, so it is left out of a reply that is full.
 local function report_dead(id, record)
-  dead[#dead + 1] = {id, record.group, redis.call('HGET', PAYLOADS, id) or ''}
+  local payload = dead_bytes < max_bytes and redis.call('HGET', PAYLOADS, id) or ''
+  dead_bytes = dead_bytes + #payload
+  dead[#dead + 1] = {id, record.group, payload}
 end
 
 -- End at most 32 expired job leases per call, because the script blocks the server.

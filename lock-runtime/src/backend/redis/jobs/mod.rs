@@ -303,12 +303,12 @@ impl JobBackend for RedisJobBackend {
     }
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {
-        let script = self.call(&FIND).arg(id.to_string());
+        let script = self.call(&FIND).arg(id.to_string()).large_transfer();
         Box::pin(self.request("find", script, timeout, reply::found))
     }
 
-    fn find_state(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {
-        let script = self.call(&FIND).arg((id.to_string(), "without payload"));
+    fn find_small(&self, id: Uuid, max_len: usize, timeout: Duration) -> BackendFuture<'_, FindReply> {
+        let script = self.call(&FIND).arg((id.to_string(), max_len));
         Box::pin(self.request("find", script, timeout, reply::found))
     }
 
