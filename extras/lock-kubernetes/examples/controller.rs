@@ -12,7 +12,9 @@ use tokio::signal::unix::{SignalKind, signal};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     // Log warnings, which explain why a replica cannot become the leader.
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let logs = tracing_subscriber::fmt().with_writer(std::io::stderr);
+    logs.with_max_level(tracing_subscriber::filter::LevelFilter::WARN)
+        .init();
     let mut terminate = signal(SignalKind::terminate())?;
 
     let client = kube::Client::try_default().await?;
