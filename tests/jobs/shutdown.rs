@@ -290,7 +290,7 @@ async fn outcome_is_stored_although_earlier_logins_hang(backend: Backend) {
     proxy.cut();
     shop.open_gate(1);
     let recover = async {
-        sleep(ms(3_200)).await;
+        sleep(ms(3_800)).await;
         proxy.hold_back();
         proxy.thaw();
     };
