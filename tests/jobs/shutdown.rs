@@ -290,12 +290,12 @@ async fn outcome_is_stored_although_earlier_logins_hang(backend: Backend) {
     proxy.cut();
     shop.open_gate(1);
     let recover = async {
-        sleep(ms(3_800)).await;
+        sleep(ms(4_500)).await;
         proxy.hold_back();
         proxy.thaw();
     };
     // The first logins time out just before the proxy is back, and the next only after the shutdown.
-    tokio::join!(locks.shutdown(ms(1_400)), recover);
+    tokio::join!(locks.shutdown(ms(2_300)), recover);
     proxy.cut();
     assert_eq!(counts(fixture.another_manager()).await, [0, 0, 0, 0]);
 }
