@@ -40,12 +40,14 @@ pub(crate) fn run(
         backend: Arc::clone(&context.backend),
         window: context.capabilities.renewal_window(),
     };
+    // Not in the task, which may first run after the server has lost the first lease.
+    let data_loss = context.backend.data_loss_epoch();
     async move {
         let _driver = DriverGuard(Arc::clone(&renewals.timer.inner));
         loop {
             // Run the loop in its own task, so that it can be restarted after a panic. Otherwise
             // one panic would stop all renewals, as in Redisson issue 6483.
-            match tokio::spawn(boxed(run_loop(renewals.clone()))).await {
+            match tokio::spawn(boxed(run_loop(renewals.clone(), data_loss.clone()))).await {
                 Err(error) if error.is_panic() => {
                     // Log from another task, because the tracing subscriber may have caused the
                     // panic.
@@ -79,7 +81,7 @@ impl Renewals {
     }
 }
 
-async fn run_loop(renewals: Renewals) {
+async fn run_loop(renewals: Renewals, data_loss: Option<watch::Receiver<u64>>) {
     let Renewals { timer, clock, .. } = &renewals;
     // If this loop was restarted after a panic, some leases may still be marked as being renewed,
     // and would never be renewed again. Clear that mark and reschedule them.
@@ -89,7 +91,7 @@ async fn run_loop(renewals: Renewals) {
     }
     timer.update(&leases);
     drop(leases);
-    let mut data_loss = renewals.backend.data_loss_epoch().map(paced);
+    let mut data_loss = data_loss.map(paced);
     while !timer.inner.is_stopped() {
         let now = clock.now();
         // `batches` groups the leases by `timeout_class`, so that the timeouts in one batch differ
