@@ -41,13 +41,13 @@ pub(crate) fn run(
         window: context.capabilities.renewal_window(),
     };
     // Not in the task, which may first run after the server has lost the first lease.
-    let data_loss = context.backend.data_loss_epoch();
+    let first_epoch = context.backend.data_loss_epoch().map(|epoch| *epoch.borrow());
     async move {
         let _driver = DriverGuard(Arc::clone(&renewals.timer.inner));
         loop {
             // Run the loop in its own task, so that it can be restarted after a panic. Otherwise
             // one panic would stop all renewals, as in Redisson issue 6483.
-            match tokio::spawn(boxed(run_loop(renewals.clone(), data_loss.clone()))).await {
+            match tokio::spawn(boxed(run_loop(renewals.clone(), first_epoch))).await {
                 Err(error) if error.is_panic() => {
                     // Log from another task, because the tracing subscriber may have caused the
                     // panic.
@@ -81,7 +81,7 @@ impl Renewals {
     }
 }
 
-async fn run_loop(renewals: Renewals, data_loss: Option<watch::Receiver<u64>>) {
+async fn run_loop(renewals: Renewals, first_epoch: Option<u64>) {
     let Renewals { timer, clock, .. } = &renewals;
     // If this loop was restarted after a panic, some leases may still be marked as being renewed,
     // and would never be renewed again. Clear that mark and reschedule them.
@@ -91,7 +91,12 @@ async fn run_loop(renewals: Renewals, data_loss: Option<watch::Receiver<u64>>) {
     }
     timer.update(&leases);
     drop(leases);
-    let mut data_loss = data_loss.map(paced);
+    let mut data_loss = renewals.backend.data_loss_epoch().map(|mut epoch| {
+        if Some(*epoch.borrow()) != first_epoch {
+            epoch.mark_changed();
+        }
+        paced(epoch)
+    });
     while !timer.inner.is_stopped() {
         let now = clock.now();
         // `batches` groups the leases by `timeout_class`, so that the timeouts in one batch differ
@@ -458,9 +463,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn renewals_continue_after_panic() {
         let (backend, manager) = MockBackend::default().manager();
-        backend.panics.store(2, std::sync::atomic::Ordering::Relaxed);
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND));
+        backend.panics.store(2, std::sync::atomic::Ordering::Relaxed);
         sleep(SECOND * 3).await;
+        assert_eq!(backend.panics.load(std::sync::atomic::Ordering::Relaxed), 0);
         assert_eq!(held.snapshot().validity.loss(), None);
     }
 
