@@ -20,7 +20,7 @@ pub(crate) struct Flags {
     #[arg(long)]
     nightly: bool,
     /// Run only the steps with this prefix, such as `newest` or `publish`
-    #[arg(long, value_name = "STEP", conflicts_with = "nightly")]
+    #[arg(long, value_name = "STEP")]
     only: Option<String>,
     /// Print the names of the steps instead of running them
     #[arg(long)]
@@ -96,7 +96,8 @@ const EACH_NIGHT: &[Step] = &[
 impl Flags {
     fn steps(&self, shell: &Shell) -> Result<Vec<Step>> {
         if let Some(prefix) = &self.only {
-            let mut steps = [EACH_MERGE, STORES, EACH_NIGHT].concat();
+            let each_merge = if self.nightly { &[] } else { EACH_MERGE };
+            let mut steps = [each_merge, STORES, EACH_NIGHT].concat();
             let names = Vec::from_iter(steps.iter().map(|(name, _)| *name)).join(", ");
             steps.retain(|(name, _)| name.starts_with(prefix));
             ensure!(!steps.is_empty(), "there is no step `{prefix}`; there are: {names}");

@@ -48,7 +48,7 @@ pub(crate) enum Task {
     #[command(disable_help_flag = true)]
     Sim(Forwarded),
     /// Break real servers under real processes: --minutes N --topology T --rtt 40ms --baseline REV;
-    /// or postgres, soak, scale
+    /// or postgres, partial, soak, scale
     #[command(disable_help_flag = true)]
     Chaos(Forwarded),
     /// Send payments to a service with axum and sqlx, from clients that hang up, and kill its
