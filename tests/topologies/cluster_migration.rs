@@ -44,9 +44,19 @@ async fn lease_stays_exclusive_at_each_migration_step() {
 /// Such nodes redirect with `ASK 2060 :7001`, as they do behind a load balancer.
 #[tokio::test]
 async fn lease_survives_migration_between_nodes_with_unknown_endpoints() {
+    assert_lease_survives_migration("unknown-endpoint").await;
+}
+
+/// Such nodes redirect with `ASK 2060 ?:7001`.
+#[tokio::test]
+async fn lease_survives_migration_between_nodes_without_host_names() {
+    assert_lease_survives_migration("hostname").await;
+}
+
+async fn assert_lease_survives_migration(endpoint_type: &str) {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
-        node.cli(&["CONFIG", "SET", "cluster-preferred-endpoint-type", "unknown-endpoint"]);
+        node.cli(&["CONFIG", "SET", "cluster-preferred-endpoint-type", endpoint_type]);
     }
     let [one, two] = two_managers(&cluster.url()).await;
     let guard = hold_with_fast_renewal(&one, "job").await;

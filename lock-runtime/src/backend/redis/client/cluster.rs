@@ -17,6 +17,7 @@ use super::connection::{CommandError, Connection};
 use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::add_address;
 use super::hash_slot::SLOTS;
+use super::migration_target;
 use super::replication::ReplicatedServer;
 use super::reply::{self, field};
 use super::script::ScriptCall;
@@ -153,6 +154,14 @@ impl Cluster {
                         retry_delay(deadline).await;
                     }
                 }
+                Err(CommandError::Ask(address)) if address.starts_with("?:") => {
+                    match migration_target::find(&node, slot, deadline).await {
+                        Ok(Some(ip)) => ask_address = Some(address.replacen('?', &ip, 1)),
+                        Ok(None) => retry_delay(deadline).await,
+                        // Perhaps the user lacks the permission. The next try says what to set.
+                        Err(_) => ask_address = Some(address),
+                    }
+                }
                 Err(CommandError::Ask(address)) => ask_address = Some(with_host(address, asked)),
                 // A failover may be in progress, or the slot may have a new master. Refresh the
                 // slot map and retry, unless the error is a mistake or there is no time to wait.
@@ -173,7 +182,9 @@ impl Cluster {
                     // whether to retry. Also refresh the slot map, so that a retry finds the new
                     // master if there was a failover.
                     self.refresh_in_background(version, deadline);
-                    if let Some(refusal) = refusal.filter(|_| matches!(failure.away, Away::Silent | Away::Slow)) {
+                    // A retry that was cut short says less than the refusal before it.
+                    let has_timed_out = matches!(failure.away, Away::Silent | Away::Slow);
+                    if has_timed_out && let Some(refusal) = refusal {
                         failure.away = refusal.away;
                         failure.reason = refusal.reason;
                     }

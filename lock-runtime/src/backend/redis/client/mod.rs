@@ -14,6 +14,7 @@ pub(crate) mod endpoint;
 pub(crate) mod error;
 pub(crate) mod hash_slot;
 pub(crate) mod host_list;
+mod migration_target;
 pub(crate) mod multiplexer;
 mod pacer;
 pub(crate) mod posted;

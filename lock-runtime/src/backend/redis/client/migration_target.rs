@@ -1,0 +1,49 @@
+//! Finds the node to which a slot is moving, if a redirection does not name it.
+//!
+//! A node that should announce a host name, and has none, appears as in `ASK 2060 ?:7001`. Redis
+//! documents `?` as an unknown node, which need not be on the host that was asked. CLUSTER SLOTS
+//! cannot help, because it lists neither migrations nor a new node that has no slot yet.
+
+use redis::cmd;
+
+use super::connection::CommandError;
+use super::replication::ReplicatedServer;
+use super::reply;
+use crate::background::runtime::Deadline;
+
+/// Returns the IP address of the node to which `source` is moving `slot`, or `None` if the
+/// migration has ended.
+pub(super) async fn find(
+    source: &ReplicatedServer,
+    slot: u16,
+    deadline: &Deadline,
+) -> Result<Option<String>, CommandError> {
+    let connection = source.connection(deadline).await?;
+    let nodes = connection.run_command(cmd("CLUSTER").arg("NODES"), deadline).await?;
+    Ok(reply::text(&nodes).and_then(|nodes| parse(&nodes, slot)))
+}
+
+/// Each line of CLUSTER NODES begins with `id ip:port@bus-port`. That of the source also has
+/// `[slot->-id]` for each slot that is leaving.
+fn parse(nodes: &str, slot: u16) -> Option<String> {
+    let (_, rest) = nodes.split_once(&format!("[{slot}->-"))?;
+    let (id, _) = rest.split_once(']')?;
+    let line = nodes.lines().find_map(|line| line.strip_prefix(id))?;
+    let (address, _) = line.trim_start().split_once('@')?;
+    Some(address.rsplit_once(':')?.0.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_is_the_node_that_the_source_names() {
+        let nodes = "aa 10.0.0.1:7000@17000 myself,master - 0 0 1 connected 0-99 [12->-bb] [2->-cc] [3-<-bb]\n\
+                     bb 10.0.0.2:7000@17000,,shard-id=cc master - 0 0 2 connected\n\
+                     cc fd00::3:7000@17000,third master - 0 0 3 connected 100-16383\n";
+        assert_eq!(parse(nodes, 12).as_deref(), Some("10.0.0.2"));
+        assert_eq!(parse(nodes, 2).as_deref(), Some("fd00::3"));
+        assert_eq!(parse(nodes, 3), None);
+    }
+}
