@@ -92,6 +92,7 @@ async fn schema_without_migration_is_refused() {
     session(&database.url(), SCHEMA).await;
     database.sql("UPDATE distributed_lock.version SET version = 1, oldest_client = 1");
     let error = LockManager::connect(database.url()).await.unwrap_err();
+    assert_eq!(error.retry_after(), None);
     assert_eq!(database.sql("SELECT version FROM distributed_lock.version"), "1");
     session(&database.url(), &printed(&error, "DROP SCHEMA ")).await;
     drop(hold(&connect(&database.url()).await, "a").await);

@@ -144,6 +144,9 @@ async fn with_result_rejects_wrong_type_and_missing_once() {
                 &tie.with_result("seven").unwrap_err(),
                 "does not match the function's `Ok` type",
             );
+            let too_large = tie.with_result(&"x".repeat(17 << 20)).unwrap_err().to_string();
+            assert_says(&too_large, "larger than 16 MiB");
+            assert!(!too_large.contains("`Ok` type"), "{too_large}");
             Ok::<u32, LockError>(7)
         };
         locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap();

@@ -13,7 +13,7 @@ const MAX_LEVELS: u16 = 127;
 const MAX_WRAPPERS: u16 = 512;
 
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-pub(super) enum Exceeded {
+pub(crate) enum Exceeded {
     #[error("the value is nested more than {MAX_LEVELS} levels deep; flatten it, for example into a list")]
     Depth,
     #[error("the value is larger than {} MiB; store it elsewhere, and return its ID", MAX_RESULT_BYTES >> 20)]

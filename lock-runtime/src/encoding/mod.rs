@@ -28,7 +28,8 @@ use serde_json::value::{RawValue, to_raw_value};
 use self::compare::changed_path;
 pub(crate) use self::error::{EncodingError, RenamedField, Undecodable};
 use self::error::{changed, not_read_back, undecodable};
-use self::limits::{Exceeded, MAX_RESULT_BYTES};
+pub(crate) use self::limits::Exceeded;
+use self::limits::MAX_RESULT_BYTES;
 use self::to_value::{to_value, to_value_within};
 pub(crate) use self::value::Value;
 

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use crate::backend::postgres::json;
 use crate::backend::postgres::lock_requests::StoreResult;
 use crate::backend::result_record::PendingResult;
-use crate::encoding::encode;
+use crate::encoding::{Exceeded, encode};
 use crate::error::LockError;
 use crate::hold::nesting::current;
 use crate::key::Key;
@@ -135,6 +135,9 @@ impl Tie {
             ));
         };
         let value = encode(value, pending.spec.read_back).map_err(|error| {
+            if error.is::<Exceeded>() {
+                return invalid(error.to_string());
+            }
             invalid(format!(
                 "the value does not match the function's `Ok` type, or does not round-trip through serde: {error}"
             ))

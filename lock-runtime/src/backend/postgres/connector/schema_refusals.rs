@@ -3,7 +3,8 @@
 use crate::backend::BackendError;
 use crate::backend::postgres::connection::Connection;
 
-const CREATE: &str = "run `distributed-lock schema | psql DATABASE` (the SQL in `lock_runtime::postgres::SCHEMA`)";
+const CREATE: &str =
+    "run `distributed-lock schema | psql -v ON_ERROR_STOP=1 DATABASE` (the SQL in `lock_runtime::postgres::SCHEMA`)";
 
 /// Builds the error of a running manager. Empty tables would let calls with `once` run again, and
 /// would get in the way of a restore. `tables` are the missing ones, or none if the schema is gone.
