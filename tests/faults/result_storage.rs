@@ -197,16 +197,24 @@ async fn large_result_is_stored_after_two_broken_connections() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let locks = LockManager::connect(proxy.url()).await.unwrap();
-    let part = "receipt ";
-    let value = part.repeat(150_000);
-    proxy.freeze_before_the(1, part);
+    let start = "receipt ";
+    let value = start.to_owned() + &"x".repeat(1_200_000);
+    // The connection for large transfers is the newest. The others must stay open, because a broken
+    // one would restart the count of attempts.
+    let close_newest = || {
+        let clients = server.cli(&["CLIENT", "LIST"]);
+        let others = clients.lines().filter(|line| !line.contains("cmd=client|list"));
+        let id = |line: &str| line.split(['=', ' ']).nth(1).unwrap().parse::<u64>().unwrap();
+        server.cli(&["CLIENT", "KILL", "ID", &others.map(id).max().unwrap().to_string()]);
+    };
+    proxy.freeze_before_the(1, start);
     let cut_twice = async {
         eventually("the first write", TIMEOUT, async || proxy.is_frozen()).await;
-        proxy.cut();
-        proxy.freeze_before_the(1, part);
+        close_newest();
+        proxy.freeze_before_the(1, start);
         proxy.thaw();
         eventually("the second write", TIMEOUT, async || proxy.is_frozen()).await;
-        proxy.cut();
+        close_newest();
         proxy.thaw();
     };
     let body = async { Ok::<_, ()>(value.clone()) };

@@ -75,13 +75,16 @@ impl Fleet {
 async fn job_takes_fewer_requests_than_there_are_workers(backend: Backend) {
     let fleet = Fleet::on(backend.topology()).await;
     let _workers = fleet.add(14).await;
+    // Each subscription pings on a timer, so a slow machine fits more pings into a job.
+    let pings = || fleet.fixture.proxies()[0].requests_with("PING");
+    let requests_for_jobs = || fleet.requests() - pings();
     // The first job also loads scripts, and a slow worker may still be starting.
     eventually("a cheap job", TIMEOUT, async || {
-        let (requests, started) = (fleet.requests(), fleet.shop.started().len());
+        let (requests, started) = (requests_for_jobs(), fleet.shop.started().len());
         fleet.enqueue(0, Action::Succeed).await;
         fleet.shop.until_started(started + 1).await;
         fleet.until_quiet().await;
-        fleet.requests() - requests <= 11
+        requests_for_jobs() - requests <= 11
     })
     .await;
 }
