@@ -2,16 +2,17 @@
 //! fail no call.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::{JobOutcome, JobState};
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Backend, Proxy, Server, TIMEOUT, at_rate, on_each_server, within};
+use lock_tests::{Backend, Proxy, RedisServer, Remote, Server, TIMEOUT, Topology, at_rate, on_each_server, within};
 use tokio::time::sleep;
 use tokio_postgres::NoTls;
 
 use crate::functions::ship;
-use crate::support::{Action, Shop, counts, ms};
+use crate::support::{Action, Shop, WorkerTask, counts, ms};
 
 const LARGEST: usize = 1_040_000;
 
@@ -49,11 +50,47 @@ async fn many_lists_and_large_job_are_enqueued(backend: Backend) {
         let calls = (0..jobs).map(|order| ship(&shop, order, "x".repeat(bytes), Action::Succeed));
         locks.queue().enqueue_all(calls)
     };
-    let small = (0..100).map(|_| list(1, 5_000));
+    // On Redis, these share the connection of renewals. Sent at once, they would cost the lease.
+    let small = (0..200).map(|_| list(1, 5_000));
     let lists = [list(1, LARGEST), list(130, 5_000), list(50, 5_000), list(50, 5_000)];
     let all = try_join_all(lists.into_iter().chain(small));
     beside_locks(&locks, all).await.unwrap();
-    assert_eq!(counts(&locks).await, [331, 0, 0, 0]);
+    assert_eq!(counts(&locks).await, [431, 0, 0, 0]);
+}
+
+/// The connections die `idle` after their last reply. `rtt` keeps a new login from fitting into the
+/// last moments of the upload's time.
+async fn enqueue_on_dead_connections(topology: Topology, idle: Duration, rtt: Duration) {
+    let remote = Remote::start(topology, ms(0));
+    let locks = LockManager::connect(remote.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    let enqueue = |order| {
+        let call = ship(&shop, order, "x".repeat(LARGEST), Action::Succeed);
+        locks.queue().enqueue(call)
+    };
+    enqueue(1).await.unwrap();
+    sleep(idle).await;
+    for proxy in remote.proxies() {
+        proxy.set_rtt(rtt);
+        proxy.hold_back();
+    }
+    enqueue(2).await.unwrap();
+    assert_eq!(counts(&locks).await, [2, 0, 0, 0]);
+}
+
+#[tokio::test]
+async fn dead_connection_to_redis_is_no_slow_upload() {
+    enqueue_on_dead_connections(Topology::Redis, ms(0), ms(250)).await;
+}
+
+#[tokio::test]
+async fn dead_connection_to_postgres_is_no_slow_upload() {
+    enqueue_on_dead_connections(Topology::Postgres, ms(0), ms(100)).await;
+}
+
+#[tokio::test]
+async fn dead_idle_connection_to_pooler_is_no_slow_upload() {
+    enqueue_on_dead_connections(Topology::PgBouncer, ms(200), ms(100)).await;
 }
 
 #[on_each_server]
@@ -91,6 +128,95 @@ async fn large_jobs_are_read(backend: Backend) {
     for (got, listed) in jobs.into_iter().zip(page) {
         assert!(got.unwrap().arguments() == listed.arguments());
     }
+}
+
+/// Stores a page of jobs that takes six seconds on the slow link, which is longer than any timeout.
+async fn store_large_page(url: String) {
+    let near = LockManager::connect(url).await.unwrap();
+    let shop = Shop::new(&near);
+    let calls = (0..15).map(|order| ship(&shop, order, "x".repeat(200_000), Action::Succeed));
+    near.queue().enqueue_all(calls).delay(ms(3_600_000)).await.unwrap();
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn requests_behind_large_page_wait_for_it(backend: Backend) {
+    let server = backend.start();
+    store_large_page(server.url()).await;
+    let (_proxy, locks) = behind_slow_link(&*server).await;
+    let shop = Shop::new(&locks);
+    let queue = locks.queue();
+    let enqueue = |bytes| queue.enqueue(ship(&shop, 20, "x".repeat(bytes), Action::Succeed));
+    enqueue(1).await.unwrap();
+    let behind = async {
+        sleep(ms(500)).await;
+        tokio::try_join!(enqueue(1), enqueue(40_000), queue.counts())
+    };
+    let (page, _) = tokio::try_join!(queue.list(JobState::Scheduled, 0, 15), behind).unwrap();
+    assert_eq!(page.len(), 15);
+    assert_eq!(counts(&locks).await, [3, 0, 0, 0]);
+}
+
+/// A pooler's session has one statement in flight, so nothing reaches the server beside the page.
+#[tokio::test]
+async fn job_lease_is_extended_beside_large_page() {
+    let remote = Remote::start(Topology::PgBouncer, ms(0));
+    store_large_page(remote.url()).await;
+    let locks = LockManager::connect(remote.url()).await.unwrap();
+    let near = LockManager::connect(remote.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    let _worker = WorkerTask::start(shop.worker(&locks).job_ttl(ms(4_000)));
+    let queue = locks.queue();
+    let id = queue
+        .enqueue(ship(&shop, 50, "gate".into(), Action::Gate))
+        .await
+        .unwrap();
+    shop.until_running(1).await;
+    remote.proxies()[0].set_bandwidth(4_000_000);
+    let _other = WorkerTask::start(shop.worker(&near).poll_interval(ms(500)));
+    let (page, ()) = tokio::join!(queue.list(JobState::Scheduled, 0, 15), async {
+        sleep(ms(400)).await;
+        shop.open_gate(2);
+    });
+    assert_eq!(page.unwrap().len(), 15);
+    assert_eq!(queue.wait(id).await.unwrap(), JobOutcome::Done);
+    assert_eq!(shop.runs("gate"), 1);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn outage_ends_download_and_requests_behind_it(backend: Backend) {
+    let server = backend.start();
+    store_large_page(server.url()).await;
+    let (proxy, locks) = behind_slow_link(&*server).await;
+    let shop = Shop::new(&locks);
+    let queue = locks.queue();
+    let enqueue = |bytes| queue.enqueue(ship(&shop, 20, "x".repeat(bytes), Action::Succeed));
+    let behind = async {
+        sleep(ms(4_500)).await;
+        proxy.freeze();
+        tokio::join!(enqueue(1), enqueue(40_000))
+    };
+    let all = async { tokio::join!(queue.list(JobState::Scheduled, 0, 15), behind) };
+    let (page, (small, large)) = within(ms(20_000), "the errors", all).await;
+    for error in [page.unwrap_err(), small.unwrap_err(), large.unwrap_err()] {
+        assert!(error.is_unavailable(), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn download_that_outlasts_shutdown_may_be_retried() {
+    let server = Backend::Redis.start();
+    store_large_page(server.url()).await;
+    let (proxy, locks) = behind_slow_link(&*server).await;
+    proxy.set_bandwidth(1_000_000);
+    let queue = locks.queue();
+    let (page, _) = tokio::join!(queue.list(JobState::Scheduled, 0, 15), async {
+        sleep(ms(500)).await;
+        locks.shutdown(ms(0)).await
+    });
+    let error = page.unwrap_err();
+    assert!(error.retry_after().is_some(), "{error}");
 }
 
 #[tokio::test]
@@ -132,6 +258,56 @@ async fn large_results_are_stored_and_read(backend: Backend) {
     assert!(read[..2] == expected[..2] && read[2] == expected[1]);
     assert!(reports(&near, [4, 5, 6]).await.unwrap() == stored);
     assert_eq!(runs.into_inner(), 6);
+}
+
+#[on_each_server]
+#[tokio::test]
+async fn large_result_is_read_after_connections_have_died(backend: Backend) {
+    let server = backend.start();
+    let proxy = Proxy::to(&*server);
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let runs = AtomicUsize::new(0);
+    let expected = report(&locks, &runs, 1).await.unwrap();
+    assert!(report(&locks, &runs, 1).await.unwrap() == expected);
+    proxy.set_bandwidth(4_000_000);
+    proxy.hold_back();
+    assert!(report(&locks, &runs, 1).await.unwrap() == expected);
+    assert_eq!(runs.into_inner(), 1);
+}
+
+/// Without a password, the server's refusal is the reply to a connection's first command.
+#[tokio::test]
+async fn large_transfers_share_first_connection_of_full_redis() {
+    let server = RedisServer::start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    let enqueue = |bytes| {
+        locks
+            .queue()
+            .enqueue(ship(&shop, 1, "x".repeat(bytes), Action::Succeed))
+    };
+    enqueue(1).await.unwrap();
+    server.cli(&["CONFIG", "SET", "maxclients", "1"]);
+    enqueue(40_000).await.unwrap();
+    let runs = AtomicUsize::new(0);
+    let first = report(&locks, &runs, 1).await.unwrap();
+    assert!(report(&locks, &runs, 1).await.unwrap() == first);
+    assert_eq!(runs.into_inner(), 1);
+}
+
+/// The call's own time may be used up by then, so it must not begin again.
+#[tokio::test]
+async fn fetch_of_large_result_is_repeated_within_its_turn() {
+    let server = Backend::Postgres.start();
+    let proxy = Proxy::to(&*server);
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let runs = AtomicUsize::new(0);
+    let expected = report(&locks, &runs, 1).await.unwrap();
+    let acquires = proxy.requests_with("\"acquire\"");
+    proxy.lose_reply_to("recall");
+    assert!(report(&locks, &runs, 1).await.unwrap() == expected);
+    assert_eq!(proxy.lost_replies(), 1);
+    assert_eq!(proxy.requests_with("\"acquire\""), acquires + 1);
 }
 
 #[tokio::test]

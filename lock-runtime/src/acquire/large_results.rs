@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim, posted, runtime_ended};
+use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim, posted, runtime_ended, task_stopped};
 use crate::background::clock::BootInstant;
 use crate::context::transfers::Transfer;
 use crate::key::Keys;
@@ -151,6 +151,7 @@ impl Lookup {
             }
             let transfer = Transfer {
                 bytes,
+                is_result: true,
                 node: backend.node_of(claim.name()),
                 is_bulk: false,
                 patience: timeout,
@@ -199,5 +200,5 @@ async fn fetch(leases: &Arc<ActiveLeases>, claim: &Claim, transfer: Transfer) ->
         };
         drop(caller.send(fetched.await));
     });
-    reply.await.map_err(|_| runtime_ended())?
+    reply.await.map_err(|_| task_stopped())?
 }

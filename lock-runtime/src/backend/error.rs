@@ -121,8 +121,9 @@ impl BackendError {
     }
 
     pub(crate) fn into_unavailable(self, key: Option<Key>) -> LockError {
+        let is_permanent = self.kind.is_final() && self.cause != Some(Cause::TaskStopped);
         let error = LockError::backend(key, self.reason, self.source);
-        if self.kind.is_final() { error.permanent() } else { error }
+        if is_permanent { error.permanent() } else { error }
     }
 }
 
@@ -186,6 +187,9 @@ impl Away {
 /// A mistake that a caller explains further or treats apart, because it knows more of the settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
+    /// The request's task is gone, so it cannot be repeated. A new call may succeed, in a shutdown
+    /// on another replica.
+    TaskStopped,
     /// The server's settings would lose data.
     #[cfg(any(feature = "redis", feature = "postgres"))]
     Durability,
@@ -260,6 +264,16 @@ pub(crate) async fn retry_transient_if<T, F: Future<Output = BackendResult<T>>>(
 
 pub(crate) fn runtime_ended() -> BackendError {
     BackendError::permanent("the lock manager's background runtime has stopped; create a new `LockManager`")
+}
+
+/// Builds the error of a request whose task has ended without a reply.
+pub(crate) fn task_stopped() -> BackendError {
+    let reason = "the lock manager's background task has stopped, because the manager or its Tokio runtime was shut \
+                  down, or because it panicked";
+    BackendError {
+        cause: Some(Cause::TaskStopped),
+        ..BackendError::new(BackendErrorKind::Permanent, Away::No, Applied::Unknown, reason)
+    }
 }
 
 pub(crate) fn invalid(part: &'static str, reason: impl Into<String>) -> LockError {

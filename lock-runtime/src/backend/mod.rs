@@ -56,7 +56,8 @@ use self::error::Cause;
 #[cfg(feature = "postgres")]
 use self::error::retry_transient_if;
 pub(crate) use self::error::{
-    Applied, Away, BackendError, BackendErrorKind, BackendResult, invalid, retry_transient, runtime_ended, with_cause,
+    Applied, Away, BackendError, BackendErrorKind, BackendResult, invalid, retry_transient, runtime_ended,
+    task_stopped, with_cause,
 };
 use self::posted::{InFlight, Post};
 pub(crate) use self::records::{NewRecord, Record, RecordBackend, RecordKind, TimedRecord, TimedRecords};

@@ -10,8 +10,25 @@ const LARGE_BYTES: usize = 32 * 1024;
 /// shares it with other requests, and on PostgreSQL its JSON is escaped once more.
 const TIME_PER_BYTE: Duration = Duration::from_micros(5);
 
+/// A reply counts as arriving if this many bytes have come since the last look. The slowest link
+/// brings them in a third of the shortest stall timeout.
+#[cfg(any(feature = "redis", feature = "postgres"))]
+pub(crate) const DOWNLOAD_STEP: u64 = 16 * 1024;
+
+/// How long requests still wait after a transfer was last seen to advance. That is time for the
+/// next look, or for their own round trip.
+#[cfg(any(feature = "redis", feature = "postgres"))]
+pub(crate) const TRANSFER_GRACE: Duration = Duration::from_secs(2);
+
 pub(crate) const fn is_large(bytes: usize) -> bool {
     bytes >= LARGE_BYTES
+}
+
+/// Returns how much of a transfer other requests wait for without a sign of progress. The slowest
+/// link need not carry more, and a larger share would hide an outage for too long.
+#[cfg(any(feature = "postgres", feature = "once", feature = "queue"))]
+pub(crate) fn excused_bytes(bytes: usize) -> usize {
+    bytes.min(1024 * 1024)
 }
 
 /// Returns how long a healthy link may take for this many bytes.

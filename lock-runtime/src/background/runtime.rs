@@ -18,6 +18,8 @@ use crate::background::clock::{BootInstant, Clock};
 use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
+#[cfg(any(feature = "redis", feature = "postgres", feature = "once", feature = "queue"))]
+use crate::background::transfer_watch::TransferWatch;
 
 // Every lock call updates the reference count of the `Arc` around this struct. The alignment avoids
 // false sharing between that count and the fields.
@@ -25,6 +27,8 @@ use crate::background::timer::{DriverGuard, Timer, TimerKey};
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
     pub(crate) latency: Latency,
+    #[cfg(any(feature = "redis", feature = "postgres", feature = "once", feature = "queue"))]
+    pub(crate) transfer_watch: TransferWatch,
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
     wakers: Arc<Timer<Waker>>,
@@ -37,6 +41,8 @@ impl BackgroundRuntime {
         Self {
             clock,
             latency: Latency::default(),
+            #[cfg(any(feature = "redis", feature = "postgres", feature = "once", feature = "queue"))]
+            transfer_watch: TransferWatch::default(),
             handle,
             wakers: Arc::default(),
             thread,

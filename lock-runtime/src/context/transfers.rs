@@ -13,44 +13,44 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::backend::transfer::{is_large, transfer_time};
+use crate::backend::transfer::{excused_bytes, is_large, transfer_time};
 use crate::backend::{Away, BackendError, BackendResult, REPLY_GRACE, runtime_ended};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::latency::MIN_STALL_TIMEOUT;
 use crate::background::runtime::BackgroundRuntime;
 use crate::sync::Mutex;
 
-/// Small transfers share a connection with lock requests, and delay them by up to half a second on
-/// the slowest link.
+/// Small transfers share a connection with lock requests. On the slowest link, a full budget delays
+/// those by half a second.
 const SMALL_BUDGET: u32 = 256 * 1024;
 /// A larger transfer takes the whole budget.
 pub(crate) const LARGE_BUDGET: u32 = 512 * 1024;
-/// Redis takes no larger value, whatever `max_job_size` is.
-#[cfg(feature = "queue")]
-const MAX_TRANSFER_BYTES: usize = 512 * 1024 * 1024;
 
 /// Each size has a budget of its own, so that a single job does not wait behind a hundred lists. So
-/// has each node of a cluster, so that a dead one holds up no other.
+/// have results, which a blocked queue must not keep from being stored, and so has each node of a
+/// cluster, so that a dead one holds up no other.
 #[derive(Default)]
 pub(crate) struct Transfers {
     budgets: Mutex<BTreeMap<BudgetName, Arc<Budget>>>,
-    /// The bytes in flight of all budgets.
+    /// The sum of the `excused_bytes` of all budgets.
     total: Arc<AtomicUsize>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct BudgetName {
     is_large: bool,
+    is_result: bool,
     node: Option<Arc<str>>,
 }
 
 /// A request that has, or asks for, jobs or a result.
 pub(crate) struct Transfer {
     pub(crate) bytes: usize,
+    pub(crate) is_result: bool,
     /// The cluster node that has the result.
     pub(crate) node: Option<Arc<str>>,
     /// True for new jobs. Only one such transfer at a time competes with the others, so that
-    /// producers starve neither workers nor calls.
+    /// producers starve neither workers nor listings.
     pub(crate) is_bulk: bool,
     /// How long it may wait for a server that answers nothing.
     pub(crate) patience: Duration,
@@ -81,7 +81,11 @@ struct Budget {
 #[derive(Default)]
 struct Progress {
     bytes_in_flight: usize,
+    /// How many of them the transfers of other budgets wait for.
+    excused_bytes: usize,
     answered_at: Option<BootInstant>,
+    /// When a transfer has last ended without an answer, even if a later one has had one.
+    failed_at: Option<BootInstant>,
     /// Why the last transfer has had no answer, unless a later one has.
     failure: Option<BackendError>,
 }
@@ -107,20 +111,20 @@ impl Transfers {
                 return Err(progress.not_sent());
             }
         }
-        let mut turn = Turn {
+        budget.count(transfer.bytes);
+        Ok(Turn {
             timeout: timeout.max(REPLY_GRACE),
             budget,
-            bytes: 0,
+            bytes: transfer.bytes,
             clock: runtime.clock,
             _room: room,
-        };
-        turn.count(transfer.bytes);
-        Ok(turn)
+        })
     }
 
     fn budget_for(&self, transfer: &Transfer) -> Arc<Budget> {
         let name = BudgetName {
             is_large: is_large(transfer.bytes),
+            is_result: transfer.is_result,
             node: transfer.node.clone(),
         };
         let bytes = if name.is_large { LARGE_BUDGET } else { SMALL_BUDGET };
@@ -138,6 +142,13 @@ impl Transfers {
 }
 
 impl Budget {
+    fn count(&self, bytes: usize) {
+        let mut progress = self.progress.lock();
+        progress.bytes_in_flight += bytes;
+        progress.excused_bytes += excused_bytes(bytes);
+        self.total.fetch_add(excused_bytes(bytes), Ordering::Relaxed);
+    }
+
     async fn wait_for(
         &self,
         permits: u32,
@@ -148,12 +159,13 @@ impl Budget {
             let _next = OptionFuture::from(transfer.is_bulk.then(|| self.next_bulk.lock())).await;
             Arc::clone(&self.room).acquire_many_owned(permits).await
         });
+        let give_up_at = || runtime.transfer_watch.extend(self.deadline(transfer, 0));
         loop {
-            let deadline = self.deadline(transfer, 0);
+            let deadline = give_up_at();
             if let Ok(room) = runtime.timeout_at(deadline, room.as_mut()).await {
                 return room.map_err(|_| runtime_ended());
             }
-            if runtime.is_stopped() || self.deadline(transfer, 0) <= deadline {
+            if runtime.is_stopped() || give_up_at() <= deadline {
                 return Err(self.progress.lock().not_sent());
             }
         }
@@ -165,9 +177,14 @@ impl Budget {
         let progress = self.progress.lock();
         // The other budgets share the link, and on PostgreSQL the session. Half of their bytes
         // count, because the time for a byte has that margin.
-        let elsewhere = self.total.load(Ordering::Relaxed) - progress.bytes_in_flight;
+        let elsewhere = self.total.load(Ordering::Relaxed) - progress.excused_bytes;
         let needed = transfer_time(progress.bytes_in_flight + more_bytes + elsewhere / 2) + REPLY_GRACE;
-        let start = progress.answered_at.unwrap_or(transfer.since).max(transfer.since);
+        // If only some transfers fail, as new jobs do on a full server, the answers to the others
+        // must not give each of those a new time.
+        let start = match progress.answered_at {
+            Some(answered_at) if progress.failed_at <= Some(transfer.since) => answered_at.max(transfer.since),
+            _ => transfer.since,
+        };
         start.plus(transfer.patience.max(needed))
     }
 }
@@ -183,28 +200,14 @@ impl Progress {
 }
 
 impl Turn {
-    fn count(&mut self, bytes: usize) {
-        let mut progress = self.budget.progress.lock();
-        progress.bytes_in_flight += bytes;
-        self.budget.total.fetch_add(bytes, Ordering::Relaxed);
-        self.bytes += bytes;
-    }
-
-    /// Gives a new timeout to a reply that has kept arriving for all of the old one, and may have
-    /// `max_bytes`. Those who wait for a turn get that time too.
-    #[cfg(feature = "queue")]
-    pub(crate) fn grow(&mut self, max_bytes: usize) {
-        let max_bytes = max_bytes.min(MAX_TRANSFER_BYTES);
-        self.count(max_bytes);
-        self.budget.progress.lock().answered_at = Some(self.clock.now());
-        self.timeout = transfer_time(max_bytes) + REPLY_GRACE;
-    }
-
     /// Passes the turn on. `reply` is the outcome of the request, after its retries.
     pub(crate) fn end<T>(self, reply: &BackendResult<T>) {
         let mut progress = self.budget.progress.lock();
         match reply {
-            Err(failure) if !failure.kind.is_final() => progress.failure = Some(failure.without_source()),
+            Err(failure) if !failure.kind.is_final() => {
+                progress.failed_at = Some(self.clock.now());
+                progress.failure = Some(failure.without_source());
+            }
             Ok(_) | Err(_) => {
                 progress.answered_at = Some(self.clock.now());
                 progress.failure = None;
@@ -217,7 +220,10 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let mut progress = self.budget.progress.lock();
         progress.bytes_in_flight -= self.bytes;
-        self.budget.total.fetch_sub(self.bytes, Ordering::Relaxed);
+        progress.excused_bytes -= excused_bytes(self.bytes);
+        self.budget
+            .total
+            .fetch_sub(excused_bytes(self.bytes), Ordering::Relaxed);
     }
 }
 
@@ -245,6 +251,7 @@ mod tests {
         let send = async |(index, &(bytes, takes)): (usize, &(usize, Option<u64>))| {
             let mut transfer = Transfer {
                 bytes,
+                is_result: false,
                 node: None,
                 is_bulk: false,
                 patience: Duration::from_secs(4),
@@ -277,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_one_waiting_list_is_ahead_of_result() {
+    async fn only_one_waiting_list_is_ahead_of_worker() {
         let ends = ends_with(&[(BATCH, Some(1_000)); 5], |index, transfer| {
             transfer.is_bulk = index < 4
         })
@@ -286,10 +293,33 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn blocked_jobs_hold_up_no_result() {
+        let second_is_result = |index: usize, transfer: &mut Transfer| transfer.is_result = index == 1;
+        let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], second_is_result).await;
+        assert_eq!(ends, [(4_000, true), (100, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn dead_node_holds_up_no_other() {
         let on_own_node = |index: usize, transfer: &mut Transfer| transfer.node = Some(index.to_string().into());
         let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], on_own_node).await;
         assert_eq!(ends, [(4_000, true), (100, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn answers_between_failures_give_no_new_time() {
+        let all = [(BATCH, None), (BATCH, Some(100)), (BATCH, None), (BATCH, None)];
+        let patience = |index: usize, transfer: &mut Transfer| {
+            transfer.patience = Duration::from_secs([4, 30, 5, 5][index]);
+        };
+        let expected = [(4_000, true), (4_100, true), (5_000, true), (5_000, false)];
+        assert_eq!(ends_with(&all, patience).await, expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn huge_transfer_does_not_hide_outage_from_small_one() {
+        let ends = ends(&[(16 * MIB, None), (100, None)]).await;
+        assert_eq!(ends[1], (4_000, true));
     }
 
     #[tokio::test(start_paused = true)]

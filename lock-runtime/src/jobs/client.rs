@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::backend::choice::job_backends::job_backend;
 use crate::backend::jobs::JobBackend;
-use crate::backend::{Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT, task_stopped};
 use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
@@ -136,6 +136,7 @@ impl JobClient {
     pub(super) async fn turn_to_download(&self, bytes: usize) -> BackendResult<Turn> {
         let transfer = Transfer {
             bytes,
+            is_result: false,
             node: None,
             is_bulk: false,
             patience: CALLER_TIMEOUT,
@@ -144,26 +145,14 @@ impl JobClient {
         self.context.transfers.turn(transfer, &self.background).await
     }
 
-    /// Retries `request`, whose reply has up to `limit` bytes of jobs, and then one more job.
-    ///
-    /// Only a server that is still answering at the end of the turn gets the time for that much.
-    /// Otherwise it would take very long to notice an outage.
+    /// Retries `request`, whose reply has jobs. The backend waits beyond the time of `turn` for as
+    /// long as that reply keeps arriving.
     pub(super) async fn download<T: Send + 'static>(
         &self,
-        mut turn: Turn,
-        limit: usize,
+        turn: Turn,
         request: impl StoreRequest<T>,
     ) -> BackendResult<T> {
-        let request = Arc::new(request);
-        let attempt = |timeout| {
-            let request = Arc::clone(&request);
-            self.retry_transfer(timeout, move |store, timeout| request(store, timeout))
-        };
-        let mut reply = attempt(turn.timeout).await;
-        if matches!(&reply, Err(failure) if failure.away == Away::Slow && failure.applied == Applied::Unknown) {
-            turn.grow(limit.saturating_add(self.context.queue.max_payload_bytes));
-            reply = attempt(turn.timeout).await;
-        }
+        let reply = self.retry_transfer(turn.timeout, request).await;
         turn.end(&reply);
         reply
     }
@@ -213,11 +202,6 @@ impl JobClient {
         };
         BackendError { reason, ..failure }.into_unavailable(key)
     }
-}
-
-pub(super) fn task_stopped() -> BackendError {
-    let reason = "the job queue's background task has stopped, because it panicked or its Tokio runtime was shut down";
-    BackendError::new(BackendErrorKind::Permanent, Away::No, Applied::Unknown, reason)
 }
 
 pub(crate) trait StoreRequest<T>:

@@ -5,7 +5,8 @@ use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::client::{CALLER_TIMEOUT, JobClient, StoreRequest, task_stopped};
+use super::client::{CALLER_TIMEOUT, JobClient, StoreRequest};
+use crate::backend::task_stopped;
 use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::hold::{nesting, refusals};
@@ -82,7 +83,6 @@ impl Operation {
     pub(super) async fn download<T: Send + 'static>(
         self,
         bytes: usize,
-        limit: usize,
         request: impl StoreRequest<T>,
     ) -> Result<T, LockError> {
         let client = self.client.clone();
@@ -95,7 +95,7 @@ impl Operation {
                 turn = self.client.turn_to_download(bytes) => turn,
                 () = self.too_late() => return drop(caller.send(None)),
             };
-            let reply = async { self.client.download(turn?, limit, request).await };
+            let reply = async { self.client.download(turn?, request).await };
             drop(caller.send(Some(reply.await)));
             drop(self);
         });

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::{AfterRelease, Claim, Release, runtime_ended};
+use crate::backend::{AfterRelease, Claim, Release, task_stopped};
 use crate::background::task::Task;
 use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
@@ -68,7 +68,7 @@ impl Future for PendingRelease {
             return Poll::Ready(ReleaseOutcome::Released);
         }
         let outcome = self.task.poll_unpin(context);
-        outcome.map(|outcome| outcome.unwrap_or_else(|| ReleaseOutcome::Failed(runtime_ended())))
+        outcome.map(|outcome| outcome.unwrap_or_else(|| ReleaseOutcome::Failed(task_stopped())))
     }
 }
 

@@ -34,6 +34,7 @@ pub(super) async fn store_result(
     };
     let transfer = Transfer {
         bytes: result.record.len(),
+        is_result: true,
         node: context.backend.node_of(lease.claim.name()),
         is_bulk: false,
         patience: lease.options.ttl,

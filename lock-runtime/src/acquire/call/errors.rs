@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::AcquireCall;
 use crate::acquire::deadlock::Cycle;
-use crate::backend::{Away, BackendError};
+use crate::backend::{Away, BackendError, task_stopped};
 use crate::duration::whole_millis;
 use crate::error::{ConflictCause, LockError};
 use crate::hold::nesting;
@@ -48,9 +48,7 @@ impl AcquireCall<'_> {
     }
 
     pub(super) fn interrupted(&self) -> LockError {
-        let reason = "the lock manager's background task has stopped, because it panicked or its Tokio runtime was \
-            shut down";
-        LockError::backend(Some(self.keys.first().clone()), reason, None).permanent()
+        task_stopped().into_lock_error(self.keys.first())
     }
 
     pub(super) fn late_grant(&self) -> BackendError {

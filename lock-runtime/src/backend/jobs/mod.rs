@@ -70,7 +70,7 @@ pub(crate) const WORKER_STOPPED: &str =
 pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
 
 /// A large reply to a poll has this many bytes of payloads, and at most one more job.
-pub(crate) const LARGE_REPLY_BYTES: usize = 256 * 1024;
+const LARGE_REPLY_BYTES: usize = 256 * 1024;
 
 /// An unsupported job dies this long after the first worker reports it.
 pub(crate) const MAX_UNSUPPORTED_TIME: Duration = Duration::from_secs(3_600);

@@ -63,8 +63,12 @@ impl PostgresJobBackend {
     /// lock, so the server runs them one at a time.
     fn change<T: DeserializeOwned + 'static>(&self, request: Request<'_>, timeout: Duration) -> Reply<T> {
         self.database.sweep_if_due();
+        let kind = match request {
+            Request::Extend { .. } => Kind::JobExtension,
+            _ => Kind::JobChange,
+        };
         let request = self.encode(request, &[&self.channel]);
-        Box::pin(self.database.pool.request(Kind::JobChange, request, timeout))
+        Box::pin(self.database.pool.request(kind, request, timeout))
     }
 }
 

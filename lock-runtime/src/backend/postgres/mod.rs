@@ -65,7 +65,7 @@ use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
     BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordBackend,
     RecordKind, Released, Renewals, Renewed, ResultBackend, SubscribeTo, Subscription, TimedRecord, TimedRecords,
-    admit, invalid, renewed_together, retry_transient_if, runtime_ended,
+    admit, invalid, renewed_together, retry_transient, retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -505,8 +505,13 @@ impl ResultBackend for PostgresBackend {
     }
 
     fn fetch<'a>(&'a self, key: &'a str, bytes: usize, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        let request = Request::Recall { kind: "result", key }.into();
-        Box::pin(self.database.pool.request(Kind::of_result(bytes), request, timeout))
+        let request = Encoded::from(Request::Recall { kind: "result", key });
+        Box::pin(async move {
+            let deadline = self.deadline(timeout)?;
+            let pool = &self.database.pool;
+            let send = || pool.request(Kind::of_result(bytes), request.clone(), deadline.left());
+            retry_transient(&deadline, send).await
+        })
     }
 
     #[cfg(feature = "__admin")]

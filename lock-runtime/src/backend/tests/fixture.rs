@@ -27,7 +27,7 @@ pub(super) struct Fixture {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) capabilities: Capabilities,
     pub(super) differences: Differences,
-    background: Arc<BackgroundRuntime>,
+    pub(super) background: Arc<BackgroundRuntime>,
     /// Keeps the backend listening for notifications.
     _subscription: Box<dyn Subscription>,
     /// Comes last, so that it is dropped after the backend.

@@ -21,6 +21,7 @@ mod sequences;
 mod several_keys;
 mod sleepers;
 mod successors;
+mod transfers;
 
 use std::time::Duration;
 
@@ -136,6 +137,7 @@ macro_rules! conformance {
             fences: each_grant_has_higher_token
                 blocks_of_tokens_do_not_overlap
                 token_of_several_keys_is_in_order_on_each;
+            transfers: large_transfer_does_not_count_as_latency;
         }
     };
     (@ $backend:ident, $fixture:path; $($group:ident: $($name:ident)+;)+) => {

@@ -14,13 +14,12 @@ use tracing::debug;
 use super::checked_job::{CheckedJob, Origin};
 use super::withdrawal::Withdrawal;
 use crate::backend::jobs::{EnqueueReply, NewJob};
-use crate::backend::{Applied, BackendResult};
+use crate::backend::{Applied, BackendResult, task_stopped};
 use crate::context::ManagerContext;
 use crate::context::transfers::Transfer;
 use crate::error::LockError;
 use crate::hold::refusals;
 use crate::job_id::JobId;
-use crate::jobs::client::task_stopped;
 use crate::jobs::operation::Operation;
 use crate::telemetry::redaction::shown;
 
@@ -95,6 +94,7 @@ async fn send(operation: Operation, jobs: Vec<NewJob>, origins: Arc<[Origin]>, m
     let client = &operation.client;
     let transfer = Transfer {
         bytes: jobs.iter().map(NewJob::bytes).sum(),
+        is_result: false,
         node: None,
         is_bulk: true,
         patience: client.call_timeout(),

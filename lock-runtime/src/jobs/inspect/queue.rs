@@ -28,8 +28,6 @@ use crate::manager::LockManager;
 /// The most dead letters that one request moves or deletes. A long script would block the server.
 const DEAD_JOBS_PER_REQUEST: u32 = 200;
 const MAX_LISTED: u32 = 1_000;
-/// No backend adds a job to a page that has this many bytes of them.
-const MAX_PAGE_BYTES: usize = 8 * 1024 * 1024;
 /// Many jobs of this size can be read at once. A larger one takes a second round trip.
 const SMALL_JOB_BYTES: usize = 4 * 1024;
 /// How often `Queue::wait` polls the job's state. It polls because the notification that the job
@@ -141,9 +139,9 @@ impl Queue {
     /// requests. Returns their IDs in the same order. [`delay`](Enqueue::delay) and
     /// [`at`](Enqueue::at) apply to all. An empty list sends nothing.
     ///
-    /// The jobs are sent in *batches* of up to 1,000, and each batch is stored whole or not at all.
-    /// To store a whole list in that way, use `TiedTransaction::enqueue_all`. Concurrent lists take
-    /// turns, for as long as the server answers.
+    /// The jobs are sent in *batches* of up to 1,000 jobs and 512 KiB, and each batch is stored
+    /// whole or not at all. To store a whole list in that way, use `TiedTransaction::enqueue_all`.
+    /// Concurrent lists take turns, for as long as the server answers.
     ///
     /// ```
     /// use lock_runtime::{LockError, distributed_lock};
@@ -252,11 +250,9 @@ impl Queue {
     /// See [`Queue`].
     pub async fn list(&self, state: JobState, offset: u64, limit: u32) -> Result<Vec<Job>, LockError> {
         let limit = limit.min(MAX_LISTED);
-        let page = self
-            .begin()?
-            .download(UNKNOWN_SIZE, MAX_PAGE_BYTES, move |store, timeout| {
-                store.list(state, offset, limit, timeout)
-            });
+        let page = self.begin()?.download(UNKNOWN_SIZE, move |store, timeout| {
+            store.list(state, offset, limit, timeout)
+        });
         Ok(page.await?.into_iter().map(Job::new).collect())
     }
 
@@ -467,12 +463,12 @@ impl Queue {
 
     async fn find(&self, id: JobId) -> Result<FindReply, LockError> {
         let operation = self.begin()?;
-        let small = operation.clone().download(SMALL_JOB_BYTES, 0, move |store, timeout| {
+        let small = operation.clone().download(SMALL_JOB_BYTES, move |store, timeout| {
             store.find_small(id.0, SMALL_JOB_BYTES, timeout)
         });
         match small.await? {
             FindReply::Job(record) if record.payload.is_empty() => {
-                let whole = operation.download(UNKNOWN_SIZE, 0, move |store, timeout| store.find(id.0, timeout));
+                let whole = operation.download(UNKNOWN_SIZE, move |store, timeout| store.find(id.0, timeout));
                 whole.await
             }
             found => Ok(found),

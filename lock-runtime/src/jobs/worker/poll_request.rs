@@ -6,7 +6,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::job_lease::{JobLease, JobLeases};
 use crate::backend::BackendResult;
-use crate::backend::jobs::{LARGE_REPLY_BYTES, LeaseJobsRequest, LeasedJob, LeasedJobs, ReplySize};
+use crate::backend::jobs::{LeaseJobsRequest, LeasedJob, LeasedJobs, ReplySize};
 use crate::jobs::client::{CALLER_TIMEOUT, UNKNOWN_SIZE};
 
 #[derive(Default)]
@@ -64,9 +64,7 @@ async fn send(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> BackendResu
     };
     let sent = clock.now();
     let reply = if let Some(turn) = turn {
-        let download = client.download(turn, LARGE_REPLY_BYTES, move |store, timeout| {
-            store.lease(&request, timeout)
-        });
+        let download = client.download(turn, move |store, timeout| store.lease(&request, timeout));
         download.await
     } else {
         let small = client.retry_transfer(CALLER_TIMEOUT, move |store, timeout| store.lease(&request, timeout));

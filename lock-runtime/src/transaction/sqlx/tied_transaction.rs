@@ -198,7 +198,7 @@ impl TiedTransaction {
     }
 
     /// Enqueues any number of jobs, as [`enqueue`](Self::enqueue) would one after the other, but
-    /// with one round trip for up to 1,000 jobs and 1 MiB. Returns their IDs in the same order.
+    /// with one round trip for up to 1,000 jobs and 512 KiB. Returns their IDs in the same order.
     /// [`delay`](Enqueue::delay) and [`at`](Enqueue::at) apply to all.
     ///
     /// ```

@@ -28,6 +28,7 @@ use crate::backend::postgres::connector::Connector;
 use crate::backend::postgres::error::{Scope, scope_of};
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 use crate::background::clock::Clock;
+use crate::background::latency::MAX_STALL_TIMEOUT;
 use crate::background::log_throttle::LogThrottle;
 
 pub(super) struct Dispatcher {
@@ -36,6 +37,8 @@ pub(super) struct Dispatcher {
     /// Tells the listener which session renewals take.
     renewal_session: watch::Sender<Weak<Connection>>,
     sharing_warnings: LogThrottle,
+    /// What [`Self::publish_transfer`] has last published.
+    excused_until: Option<Instant>,
 }
 
 impl Dispatcher {
@@ -45,6 +48,7 @@ impl Dispatcher {
             entries: ByPurpose::default(),
             renewal_session,
             sharing_warnings: LogThrottle::default(),
+            excused_until: None,
         }
     }
 
@@ -82,6 +86,7 @@ impl Dispatcher {
             self.expire(owner, now);
         }
         self.divert_reads();
+        self.divert_extensions(now);
         for purpose in Purpose::BY_URGENCY {
             self.recover(purpose, now, &mut wake_up);
         }
@@ -91,8 +96,11 @@ impl Dispatcher {
                 wake_up.at(due);
             }
         }
+        self.publish_transfer(now);
         for entry in self.entries.values() {
             if let Some(timeouts) = entry.session.as_ref().and_then(Session::timeouts) {
+                // Nothing else wakes this task while a reply is arriving.
+                wake_up.at(now + MAX_STALL_TIMEOUT);
                 wake_up.at(timeouts.silent_at);
                 wake_up.at(timeouts.deadline);
                 wake_up.at(timeouts.deadline + MAX_SILENCE);
@@ -146,8 +154,8 @@ impl Dispatcher {
         let Some(session) = &mut jobs.session else {
             return;
         };
-        let is_change_next = jobs.queue.first().is_some_and(|first| first.kind == Kind::JobChange);
-        let would_wait = session.is_blocked() && (is_change_next || session.is_running(Kind::JobChange));
+        let is_change_next = jobs.queue.first().is_some_and(|first| first.kind.locks_job_queue());
+        let would_wait = session.is_blocked() && (is_change_next || session.is_running(Kind::locks_job_queue));
         if !would_wait {
             return;
         }
@@ -157,7 +165,22 @@ impl Dispatcher {
         {
             return;
         }
-        self.entries.jobs.queue.move_reads_to(&mut self.entries.locks.queue);
+        let ByPurpose { jobs, locks, .. } = &mut self.entries;
+        jobs.queue.move_to(&mut locks.queue, Kind::can_pass_job_queue);
+    }
+
+    /// Behind a slow transfer, job leases could expire. So their extensions go with the lock
+    /// requests meanwhile. One that is in flight is given up, and its caller repeats it.
+    fn divert_extensions(&mut self, now: Instant) {
+        let ByPurpose { jobs, locks, .. } = &mut self.entries;
+        if let Some(session) = &mut jobs.session
+            && session.has_slow_transfer(now)
+            && locks.lender() != Some(Purpose::Jobs)
+        {
+            let is_extension = |kind| kind == Kind::JobExtension;
+            session.give_up(is_extension);
+            jobs.queue.move_to(&mut locks.queue, is_extension);
+        }
     }
 
     /// Looks for a session while that of `purpose` is missing or silent, and a request needs it.
@@ -218,6 +241,18 @@ impl Dispatcher {
         };
         if !self.renewal_session.borrow().ptr_eq(&current) {
             self.renewal_session.send_replace(current);
+        }
+    }
+
+    /// Lets the requests for jobs and large results wait for a transfer on their session.
+    fn publish_transfer(&mut self, now: Instant) {
+        let session = self.carrier(Purpose::Jobs).session.as_ref();
+        let excused_until = session.and_then(Session::excused_until);
+        if std::mem::replace(&mut self.excused_until, excused_until) != excused_until
+            && let Some(background) = self.connector.background.get()
+        {
+            let end = excused_until.map(|end| background.clock.now().plus(end.saturating_duration_since(now)));
+            background.transfer_watch.excuse_until(end);
         }
     }
 
@@ -297,6 +332,8 @@ impl Dispatcher {
 
     fn on_success(&mut self, owner: Purpose, statement: Statement, replies: Vec<Value>) {
         if statement.is_awaited()
+            && let Some(session) = &self.entries[owner].session
+            && !session.has_had_transfer_since(statement.sent)
             && let Some(background) = self.connector.background.get()
         {
             background.latency.record(statement.sent.elapsed());

@@ -35,7 +35,8 @@ use super::statements::Encoded;
 use crate::backend::transfer::is_large;
 use crate::backend::{Applied, Away, BackendResult, runtime_ended};
 use crate::background::clock::BootInstant;
-use crate::background::runtime::Deadline;
+use crate::background::latency::MAX_STALL_TIMEOUT;
+use crate::background::runtime::{Deadline, Elapsed};
 
 pub(super) struct Pool {
     connector: Arc<Connector>,
@@ -55,6 +56,8 @@ pub(super) enum Kind {
     Renewal,
     /// A request that takes the advisory lock of the job queue.
     JobChange,
+    /// An extension of job leases. It takes that lock too, but must not wait behind a transfer.
+    JobExtension,
     /// A count or a listing, which can be slow. Its caller must repeat it after a transient error.
     Read,
     /// A request that stores or fetches a large result. Lock requests must not wait behind it.
@@ -70,12 +73,21 @@ impl Kind {
     const fn can_pass_job_queue(self) -> bool {
         matches!(self, Self::Read | Self::LargeResult)
     }
+
+    const fn locks_job_queue(self) -> bool {
+        matches!(self, Self::JobChange | Self::JobExtension)
+    }
+
+    const fn waits_for_transfers(self) -> bool {
+        matches!(self, Self::JobChange | Self::Read | Self::LargeResult)
+    }
 }
 
 /// A handle to await the reply to a request that is queued in a [`Pool`] or running on the
 /// server.
 pub(crate) struct PendingReply {
     connector: Arc<Connector>,
+    kind: Kind,
     deadline: Deadline,
     timeout: Duration,
     /// See [`Queued::is_taken`].
@@ -113,6 +125,7 @@ impl Pool {
         requests.send(request).map_err(|_| runtime_ended())?;
         Ok(PendingReply {
             connector: Arc::clone(&self.connector),
+            kind,
             deadline,
             timeout,
             is_taken,
@@ -143,8 +156,12 @@ async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> Bac
 impl PendingReply {
     /// Waits for the reply. This is cancel safe, and also works outside a tokio runtime.
     pub(super) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
-        if let Ok(Ok(reply)) = self.deadline.limit(&mut self.reply).await {
-            return json::decode(reply?).ok_or_else(unreadable_reply);
+        loop {
+            match self.deadline.limit(&mut self.reply).await {
+                Ok(Ok(reply)) => return json::decode(reply?).ok_or_else(unreadable_reply),
+                Err(Elapsed) if self.wait_for_transfer() => {}
+                Ok(Err(_)) | Err(Elapsed) => break,
+            }
         }
         let mut failure = if self.withdraw() {
             self.connector.not_sent()
@@ -158,6 +175,22 @@ impl PendingReply {
             failure.reason += "; other requests were answered meanwhile, so this connection may be overloaded";
         }
         Err(failure)
+    }
+
+    /// Postpones the deadline if a large transfer is ahead of the request, or is its reply. Returns
+    /// false if there is none.
+    fn wait_for_transfer(&mut self) -> bool {
+        let runtime = self.deadline.runtime();
+        let left = runtime
+            .transfer_watch
+            .extend(self.deadline.at())
+            .since(runtime.clock.now());
+        let is_postponed = self.kind.waits_for_transfers() && !left.is_zero() && !runtime.is_stopped();
+        if is_postponed {
+            // The transfer may fail long before its time is over.
+            self.deadline = Deadline::after(runtime, left.min(MAX_STALL_TIMEOUT));
+        }
+        is_postponed
     }
 
     /// Cancels the request if it is still unsent. Returns false if it is too late.

@@ -20,7 +20,7 @@ impl Purpose {
         match kind {
             Kind::Lock => Self::Locks,
             Kind::Renewal => Self::Renewals,
-            Kind::JobChange | Kind::Read | Kind::LargeResult => Self::Jobs,
+            Kind::JobChange | Kind::JobExtension | Kind::Read | Kind::LargeResult => Self::Jobs,
         }
     }
 }

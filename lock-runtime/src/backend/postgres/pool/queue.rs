@@ -75,9 +75,10 @@ impl RequestQueue {
         self.requests.iter().any(|queued| queued.request.written.is_some())
     }
 
-    pub(super) fn move_reads_to(&mut self, other: &mut Self) {
+    /// Moves the requests whose kind `which` selects.
+    pub(super) fn move_to(&mut self, other: &mut Self, which: impl Fn(Kind) -> bool) {
         for queued in std::mem::take(&mut self.requests) {
-            if queued.kind.can_pass_job_queue() {
+            if which(queued.kind) {
                 other.push(queued);
             } else {
                 self.push(queued);

@@ -1,7 +1,7 @@
 //! One connection to a server, with many requests in flight.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use super::multiplexer::Multiplexer;
 use super::posted::Sent;
 use super::replication::confirmation::{Confirmation, Replicas};
 use super::script::{ScriptCall, SentScripts};
-use crate::backend::transfer::transfer_time;
+use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, is_large, transfer_time};
 use crate::backend::written::Written;
 use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, admit};
 use crate::background::clock::BootInstant;
@@ -51,6 +51,8 @@ pub(crate) struct ConnectionState {
     in_flight: AtomicUsize,
     /// The bytes of the large transfers that have no reply yet.
     uploading: AtomicUsize,
+    /// [`Connection::progress`] when the first of them was sent.
+    progress_before_upload: AtomicU64,
     acquires: Semaphore,
     pub(super) replicas: Replicas,
     latency: Latency,
@@ -109,6 +111,7 @@ impl Connection {
             sent_scripts: SentScripts::default(),
             in_flight: AtomicUsize::new(0),
             uploading: AtomicUsize::new(0),
+            progress_before_upload: AtomicU64::new(0),
             acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
             replicas,
             latency: Latency::default(),
@@ -142,10 +145,10 @@ impl Connection {
         }
     }
 
-    /// Returns a counter that increases as replies or parts of them arrive, including replies to
-    /// requests that have timed out.
+    /// Returns the bytes of replies that have arrived, including those to requests that have timed
+    /// out.
     pub(crate) fn progress(&self) -> u64 {
-        self.state.multiplexer.reads()
+        self.state.multiplexer.bytes_read()
     }
 
     pub(super) fn sent_at(&self, time: BootInstant) -> SentAt {
@@ -176,6 +179,10 @@ impl Connection {
 
     pub(crate) fn has_requests(&self) -> bool {
         self.state.in_flight.load(Ordering::Relaxed) > 0
+    }
+
+    fn has_large_transfer(&self) -> bool {
+        self.state.uploading.load(Ordering::Relaxed) > 0
     }
 
     /// Waits until an acquire may be sent. Keep the permit until its reply has arrived.
@@ -239,7 +246,7 @@ impl Connection {
         commands: &[Cmd],
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
-        let _uploading = InFlight::new(&self.state.uploading, call.upload_bytes());
+        let _uploading = self.begin_upload(call.upload_bytes(), deadline);
         let operation = Operation::Commands(commands);
         let sent = match &call.confirm {
             Some(confirm) => self.send_confirmed(operation, &confirm.writes, deadline),
@@ -261,6 +268,24 @@ impl Connection {
         self.check(replies.into_values().next().unwrap_or_default())
     }
 
+    /// A dead connection is as silent as a slow upload. A greeting ahead of the upload tells them
+    /// apart while there is time for a retry.
+    fn begin_upload(&self, bytes: usize, deadline: &Deadline) -> InFlight<'_> {
+        let state = &self.state;
+        if is_large(bytes) && !self.has_large_transfer() {
+            state.progress_before_upload.store(self.progress(), Ordering::Relaxed);
+            // The reply may be delivered together with that of the upload, so only its bytes count.
+            drop(self.greet(deadline));
+        }
+        InFlight::new(&state.uploading, bytes)
+    }
+
+    /// Sends a request whose reply shows that the connection works. HELLO needs no permissions, and
+    /// even an error counts as a reply.
+    pub(super) fn greet(&self, deadline: &Deadline) -> Sent {
+        self.send(Operation::Commands(&[cmd("HELLO")]), None, deadline)
+    }
+
     /// Notifies `written` when the operation has been written to the socket.
     pub(crate) fn send(&self, operation: Operation<'_>, written: Option<Arc<Written>>, deadline: &Deadline) -> Sent {
         Sent {
@@ -279,8 +304,11 @@ impl Connection {
     ) -> Result<(Replies, Confirmation<'a>), CommandError> {
         debug_assert!(self.is(&sent.connection), "a reply comes on its request's connection");
         let (replies, latency) = self.await_reply_since(sent.at, sent.reply, deadline).await?;
-        self.state.latency.record(latency);
-        deadline.runtime().latency.record(latency);
+        // The time of a large transfer says nothing about the next reply.
+        if !self.has_large_transfer() {
+            self.state.latency.record(latency);
+            deadline.runtime().latency.record(latency);
+        }
         let confirmation = Confirmation::new(self, sent.at.time, sent.wait, deadline);
         Ok((replies, confirmation))
     }
@@ -343,7 +371,8 @@ impl Connection {
     }
 
     /// Resolves when an overdue request should be given up: at its deadline, or once this
-    /// connection is found to be dead. Returns whether the server is silent, or only slow.
+    /// connection is found to be dead. A large reply that keeps arriving postpones the deadline.
+    /// Returns whether the server is silent, or only slow.
     ///
     /// `progress` is the value of [`Self::progress`] when the request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) -> Away {
@@ -351,10 +380,12 @@ impl Connection {
         // If less than the minimum stall timeout has passed, the request is overdue only because
         // its deadline was very short. That can happen on a healthy connection, so give the request
         // up without marking the connection as stalled.
-        let clock = deadline.runtime().clock;
+        let runtime = deadline.runtime();
+        let clock = runtime.clock;
         if clock.now().since(sent) < MIN_STALL_TIMEOUT && self.excused_silence().is_zero() {
             return Away::Silent;
         }
+        let mut deadline = deadline.clone();
         let mut silent_since = sent;
         loop {
             let before = std::mem::replace(&mut progress, self.progress());
@@ -364,7 +395,13 @@ impl Connection {
                 && !state.is_stalled.swap(true, Ordering::AcqRel)
                 && let Some(connections) = state.connections.upgrade()
             {
-                deadline.runtime().spawn(connections.replace_unless_slow(self.clone()));
+                runtime.spawn(connections.replace_unless_slow(self.clone()));
+            }
+            if self.has_large_transfer() && progress - before >= DOWNLOAD_STEP {
+                runtime
+                    .transfer_watch
+                    .excuse_until(Some(clock.now().plus(TRANSFER_GRACE)));
+                deadline = Deadline::after(runtime, deadline.left().max(TRANSFER_GRACE));
             }
             let next_check = deadline.within(state.latency.stall_timeout(deadline.left()));
             if next_check.limit(state.dead.cancelled()).await.is_ok() || deadline.left().is_zero() {
@@ -375,7 +412,11 @@ impl Connection {
 
     /// Returns for how long a healthy server may be silent, beyond its usual latency.
     fn excused_silence(&self) -> Duration {
-        self.silence_of_wait() + transfer_time(self.state.uploading.load(Ordering::Relaxed))
+        let state = &self.state;
+        if self.progress() == state.progress_before_upload.load(Ordering::Relaxed) {
+            return self.silence_of_wait();
+        }
+        self.silence_of_wait() + transfer_time(state.uploading.load(Ordering::Relaxed))
     }
 
     fn command_error(&self, error: RedisError) -> CommandError {

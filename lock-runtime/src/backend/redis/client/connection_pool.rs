@@ -14,15 +14,13 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt;
 use futures_util::future::join3;
-use redis::cmd;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::time::{sleep, timeout};
 use tracing::instrument::WithSubscriber;
 
-use super::batch::Operation;
 use super::connection::{Connection, Pool};
 use super::endpoint::{Endpoint, ServerLocator};
-use super::error::no_reply;
+use super::error::{classify, no_reply};
 use super::multiplexer::Multiplexer;
 use super::replication::confirmation::Replicas;
 use super::{url, version};
@@ -223,9 +221,7 @@ impl ConnectionsShared {
                 if connection.state.opened_at < stalled_at {
                     let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
                     // `connection` was opened before the stall, so check that it still replies.
-                    // HELLO needs no permissions, and even an error counts as a reply.
-                    let hello = connection.send(Operation::Commands(&[cmd("HELLO")]), None, &deadline);
-                    drop(connection.receive(hello, &deadline).await.ok()?);
+                    drop(connection.receive(connection.greet(&deadline), &deadline).await.ok()?);
                 }
                 Some(())
             };
@@ -272,21 +268,17 @@ impl ConnectionsShared {
         )
         .await;
         let timed_out = |_| no_reply("waiting for the first reply from", Applied::No);
-        if let Err(mut failure) = checked.map_err(timed_out)? {
-            failure.applied = Applied::No;
-            return Err(failure);
-        }
+        let refused = |failure| BackendError {
+            applied: Applied::No,
+            ..failure
+        };
+        checked.map_err(timed_out)?.map_err(refused)?;
+        // After a timeout, use scripts, which every server has.
+        let has_set_nx_get = has_set_nx_get.unwrap_or(Ok(false)).map_err(classify).map_err(refused)?;
         // A server that does not reply to INFO does not tell.
         let replicas = replicas.unwrap_or_else(|_| Replicas::unneeded());
         opened.report_break_to(&self.data_loss_epoch);
-        // After a timeout, use scripts, which every server has.
-        Ok(Connection::new(
-            opened,
-            has_set_nx_get == Ok(true),
-            replicas,
-            self,
-            failover_epoch,
-        ))
+        Ok(Connection::new(opened, has_set_nx_get, replicas, self, failover_epoch))
     }
 }
 

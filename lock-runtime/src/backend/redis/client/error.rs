@@ -133,7 +133,7 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Away, Applied, &'sta
     if detail_contains(error, "unknown command") {
         return (Permanent, Away::No, No, unknown_command(error));
     }
-    if detail_contains(error, "max number of clients") {
+    if is_server_full(error) {
         let advice = "the Redis server has reached `maxclients`; raise it, or close idle connections";
         return (Transient, Away::Refusing, No, advice);
     }
@@ -245,6 +245,10 @@ fn applied_of_unknown(error: &RedisError) -> Applied {
     } else {
         Applied::Unknown
     }
+}
+
+pub(super) fn is_server_full(error: &RedisError) -> bool {
+    detail_contains(error, "max number of clients")
 }
 
 fn detail_contains(error: &RedisError, what: &str) -> bool {

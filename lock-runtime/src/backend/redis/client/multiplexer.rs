@@ -68,8 +68,7 @@ struct Shared {
     is_broken: AtomicBool,
     /// Incremented if the connection breaks, but not if its owner closes it.
     breaks: OnceLock<Arc<watch::Sender<u64>>>,
-    /// How often the socket has had something to read.
-    reads: AtomicU64,
+    bytes_read: AtomicU64,
     clock: Clock,
 }
 
@@ -125,7 +124,7 @@ impl Multiplexer {
             first_post: Notify::new(),
             is_broken: AtomicBool::new(false),
             breaks: OnceLock::new(),
-            reads: AtomicU64::new(0),
+            bytes_read: AtomicU64::new(0),
             clock: Clock::for_caller(),
         });
         shared.socket.lock().stream = Some(stream);
@@ -136,8 +135,8 @@ impl Multiplexer {
         Ok(Self(Arc::new(Owner { shared })))
     }
 
-    pub(crate) fn reads(&self) -> u64 {
-        self.0.shared.reads.load(Ordering::Relaxed)
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.0.shared.bytes_read.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_broken(&self) -> bool {
@@ -578,9 +577,8 @@ impl AsyncRead for SharedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(unless_closed(&mut self.0.socket.lock().stream)?.poll_read(cx, buffer))?;
-        if buffer.filled().len() > before {
-            self.0.reads.fetch_add(1, Ordering::Relaxed);
-        }
+        let bytes = buffer.filled().len() - before;
+        self.0.bytes_read.fetch_add(bytes as u64, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }

@@ -1,18 +1,22 @@
 //! Detects from the HELLO reply whether a server can acquire a lock without a script.
 
-use redis::cmd;
+use redis::{RedisResult, cmd};
 
+use super::error::is_server_full;
 use super::multiplexer::Multiplexer;
 use super::reply::{field, pairs, text};
 
 /// Returns true if the server is Redis or Valkey 7.0 or newer, and so has `SET … NX GET`. HELLO
 /// requires no permissions.
-pub(super) async fn has_set_nx_get(connection: &Multiplexer) -> bool {
-    let Some(fields) = connection.command(&cmd("HELLO")).await.ok().and_then(pairs) else {
-        return false;
+///
+/// Fails if the server has refused the connection. Without a password, this may be its first reply.
+pub(super) async fn has_set_nx_get(connection: &Multiplexer) -> RedisResult<bool> {
+    let fields = match connection.command(&cmd("HELLO")).await?.extract_error() {
+        Err(error) if is_server_full(&error) => return Err(error),
+        reply => reply.ok().and_then(pairs).unwrap_or_default(),
     };
     let text_of = |name| field(&fields, name).and_then(text).unwrap_or_default();
-    is_7_or_newer(&text_of("server"), &text_of("version"))
+    Ok(is_7_or_newer(&text_of("server"), &text_of("version")))
 }
 
 fn is_7_or_newer(server: &str, version: &str) -> bool {
