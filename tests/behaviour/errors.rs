@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use lock_runtime::jobs::Outcome;
 use lock_runtime::{Key, LockError, LockManager, LostReason, distributed_lock};
 use lock_tests::Fixture;
 use lock_tests::common::{LONG, ms, soon};
+use serde_json::Value;
 
 #[tokio::test]
 async fn conflict_message_names_key() {
@@ -66,9 +68,9 @@ async fn invalid_option_message_names_option() {
 #[tokio::test]
 async fn wrong_type_message_names_key() {
     let fixture = Fixture::redis().await;
-    fixture.server().unwrap().cli(&["RPUSH", "lock:job:7", "a"]);
-    let error = fixture.manager().lock("job:7").acquire().await.unwrap_err();
-    assert_helpful(&error, "job:7");
+    fixture.server().unwrap().cli(&["RPUSH", "lock:job:\n7", "a"]);
+    let error = fixture.manager().lock("job:\n7").acquire().await.unwrap_err();
+    assert_helpful(&error, r"job:\n7");
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,6 +109,30 @@ async fn control_characters_of_key_are_escaped_in_messages() {
         let text = error.to_string();
         assert!(text.contains(r"`注文 a\n\u{1b}[2J\u{202e}"), "{text:?}");
         assert!(!text.contains(char::is_control), "{text:?}");
+    }
+}
+
+#[distributed_lock(key = raw.clone(), on_conflict = "queue", manager = locks)]
+async fn store(#[state] locks: &LockManager, raw: String, document: Value) -> Result<Outcome<()>, LockError> {
+    drop((raw, document));
+    Ok(Outcome::Done(()))
+}
+
+#[tokio::test]
+async fn control_characters_of_key_are_escaped_in_refusals_of_jobs() {
+    const RAW: &str = "a\n\u{1b}[2J";
+    let builder = LockManager::builder().url("memory://").max_jobs(1);
+    let locks = builder.connect().await.unwrap();
+    let enqueue = |document| locks.queue().enqueue(store(&locks, RAW.to_owned(), document));
+    enqueue(Value::Null).await.unwrap();
+    let too_deep = (0..200).fold(Value::Null, |inner, _| Value::Array(vec![inner]));
+    for (document, cause) in [
+        (Value::Null, "the queue is full"),
+        (Value::from("x".repeat(1 << 20)), "too large"),
+        (too_deep, "round-trip"),
+    ] {
+        let text = enqueue(document).await.unwrap_err().to_string();
+        assert!(text.contains(cause) && text.contains(r"`a\n\u{1b}[2J`"), "{text:?}");
     }
 }
 
