@@ -15,13 +15,30 @@ impl LockError {
     /// Returns the jobs that a failed [`enqueue_all`](crate::jobs::Queue::enqueue_all) has stored:
     /// the first ones of its list, in order. They stay. It is empty for any other error.
     ///
-    /// ```
-    /// use lock_runtime::LockError;
+    /// Each error counts only its own attempt. This resumes a list until a retry cannot help:
     ///
-    /// fn still_to_enqueue<'a>(subscribers: &'a [u64], error: &LockError) -> &'a [u64] {
-    ///     &subscribers[error.enqueued_jobs().len()..]
+    /// ```
+    /// use lock_runtime::{LockError, LockManager, distributed_lock};
+    ///
+    /// #[distributed_lock(key = "mail:<subscriber>", on_conflict = "queue")]
+    /// async fn send_mail(subscriber: u64) -> Result<(), LockError> {
+    ///     Ok(())
     /// }
-    /// assert_eq!(still_to_enqueue(&[1, 2], &LockError::unavailable("connection refused")), [1, 2]);
+    ///
+    /// async fn send_all(locks: &LockManager, mut rest: &[u64]) -> Result<(), LockError> {
+    ///     while let Err(error) = locks.queue().enqueue_all(rest.iter().copied().map(send_mail)).await {
+    ///         rest = &rest[error.enqueued_jobs().len()..];
+    ///         let Some(delay) = error.retry_after() else {
+    ///             return Err(error);
+    ///         };
+    ///         tokio::time::sleep(delay).await;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), LockError> {
+    /// #     send_all(&LockManager::in_memory(), &[1, 2]).await
+    /// # }
     /// ```
     #[must_use]
     pub fn enqueued_jobs(&self) -> &[JobId] {
