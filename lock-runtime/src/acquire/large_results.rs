@@ -11,7 +11,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::backend::{AcquireRequest, Acquired, BackendResult, Claim, posted, runtime_ended, task_stopped};
 use crate::background::clock::BootInstant;
-use crate::context::transfers::Transfer;
+use crate::context::transfers::{Content, Transfer};
 use crate::key::Keys;
 use crate::lease::active_leases::ActiveLeases;
 use crate::sync::Mutex;
@@ -151,9 +151,9 @@ impl Lookup {
             }
             let transfer = Transfer {
                 bytes,
-                is_result: true,
-                node: backend.node_of(claim.name()),
-                is_bulk: false,
+                content: Content::Result {
+                    node: backend.node_of(claim.name()),
+                },
                 patience: timeout,
                 since,
             };

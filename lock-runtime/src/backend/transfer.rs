@@ -26,7 +26,7 @@ pub(crate) const fn is_large(bytes: usize) -> bool {
 
 /// Returns how much of a transfer other requests wait for without a sign of progress. The slowest
 /// link need not carry more, and a larger share would hide an outage for too long.
-#[cfg(any(feature = "postgres", feature = "once", feature = "queue"))]
+#[cfg(feature = "once")]
 pub(crate) fn excused_bytes(bytes: usize) -> usize {
     bytes.min(1024 * 1024)
 }

@@ -18,7 +18,7 @@ use crate::background::clock::{BootInstant, Clock};
 use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
-#[cfg(any(feature = "redis", feature = "postgres", feature = "once", feature = "queue"))]
+#[cfg(any(feature = "redis", feature = "once"))]
 use crate::background::transfer_watch::TransferWatch;
 
 // Every lock call updates the reference count of the `Arc` around this struct. The alignment avoids
@@ -27,7 +27,7 @@ use crate::background::transfer_watch::TransferWatch;
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
     pub(crate) latency: Latency,
-    #[cfg(any(feature = "redis", feature = "postgres", feature = "once", feature = "queue"))]
+    #[cfg(any(feature = "redis", feature = "once"))]
     pub(crate) transfer_watch: TransferWatch,
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
@@ -41,7 +41,7 @@ impl BackgroundRuntime {
         Self {
             clock,
             latency: Latency::default(),
-            #[cfg(any(feature = "redis", feature = "postgres", feature = "once", feature = "queue"))]
+            #[cfg(any(feature = "redis", feature = "once"))]
             transfer_watch: TransferWatch::default(),
             handle,
             wakers: Arc::default(),

@@ -21,7 +21,7 @@ impl TransferWatch {
 
     /// Returns when a request behind the transfer gives up, in place of `deadline`. Ask again at
     /// that time.
-    #[cfg(any(feature = "postgres", feature = "once", feature = "queue"))]
+    #[cfg(feature = "once")]
     pub(crate) fn extend(&self, deadline: BootInstant) -> BootInstant {
         deadline.max(BootInstant::from_nanos(self.excused_until.load(Ordering::Relaxed)))
     }

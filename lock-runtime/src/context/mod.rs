@@ -4,7 +4,7 @@
 pub(crate) mod job_settings;
 pub(crate) mod outage;
 pub(crate) mod shutdown;
-#[cfg(any(feature = "once", feature = "queue"))]
+#[cfg(feature = "once")]
 pub(crate) mod transfers;
 pub(crate) mod warnings;
 
@@ -64,7 +64,7 @@ pub(crate) struct ManagerContext {
     pub(crate) queue: job_settings::JobSettings,
     /// The keys of the periodic jobs that this manager runs.
     pub(crate) schedules: Mutex<HashSet<String>>,
-    #[cfg(any(feature = "once", feature = "queue"))]
+    #[cfg(feature = "once")]
     pub(crate) transfers: transfers::Transfers,
     /// The callback for logins, if there is one.
     pub(crate) credentials: Option<Credentials>,
@@ -103,7 +103,7 @@ impl ManagerContext {
             default_wait: None,
             outage_timeout: Duration::MAX,
             schedules: Mutex::default(),
-            #[cfg(any(feature = "once", feature = "queue"))]
+            #[cfg(feature = "once")]
             transfers: transfers::Transfers::default(),
             credentials: None,
             outage_log: OutageLog::default(),

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::backend::transfer::{excused_bytes, is_large, transfer_time};
@@ -39,23 +38,30 @@ pub(crate) struct Transfers {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct BudgetName {
     is_large: bool,
-    is_result: bool,
-    node: Option<Arc<str>>,
+    content: Content,
 }
 
 /// A request that has, or asks for, jobs or a result.
 pub(crate) struct Transfer {
     pub(crate) bytes: usize,
-    pub(crate) is_result: bool,
-    /// The cluster node that has the result.
-    pub(crate) node: Option<Arc<str>>,
-    /// True for new jobs. Only one such transfer at a time competes with the others, so that
-    /// producers starve neither workers nor listings.
-    pub(crate) is_bulk: bool,
+    pub(crate) content: Content,
     /// How long it may wait for a server that answers nothing.
     pub(crate) patience: Duration,
     /// When its caller began to wait.
     pub(crate) since: BootInstant,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "there are no jobs"))]
+pub(crate) enum Content {
+    /// These share the budgets of stored jobs. Only one such transfer at a time competes for them,
+    /// so that producers starve neither workers nor listings.
+    NewJobs,
+    StoredJobs,
+    /// `node` is the cluster node that has it.
+    Result {
+        node: Option<Arc<str>>,
+    },
 }
 
 /// The right to send a [`Transfer`]. Keep it until the reply, even if the caller has gone.
@@ -72,8 +78,8 @@ struct Budget {
     bytes: u32,
     /// Has a permit for each byte, and serves in the order of arrival.
     room: Arc<Semaphore>,
-    /// The bulk transfer that has this may wait for room.
-    next_bulk: tokio::sync::Mutex<()>,
+    /// The transfer of new jobs that has this may wait for room.
+    next_producer: tokio::sync::Mutex<()>,
     progress: Mutex<Progress>,
     total: Arc<AtomicUsize>,
 }
@@ -122,17 +128,20 @@ impl Transfers {
     }
 
     fn budget_for(&self, transfer: &Transfer) -> Arc<Budget> {
+        let content = match &transfer.content {
+            Content::NewJobs | Content::StoredJobs => Content::StoredJobs,
+            result @ Content::Result { .. } => result.clone(),
+        };
         let name = BudgetName {
             is_large: is_large(transfer.bytes),
-            is_result: transfer.is_result,
-            node: transfer.node.clone(),
+            content,
         };
         let bytes = if name.is_large { LARGE_BUDGET } else { SMALL_BUDGET };
         let new_budget = || {
             Arc::new(Budget {
                 bytes,
                 room: Arc::new(Semaphore::new(bytes as usize)),
-                next_bulk: tokio::sync::Mutex::default(),
+                next_producer: tokio::sync::Mutex::default(),
                 progress: Mutex::default(),
                 total: Arc::clone(&self.total),
             })
@@ -156,7 +165,10 @@ impl Budget {
         runtime: &BackgroundRuntime,
     ) -> BackendResult<OwnedSemaphorePermit> {
         let mut room = pin!(async {
-            let _next = OptionFuture::from(transfer.is_bulk.then(|| self.next_bulk.lock())).await;
+            let _next = match transfer.content {
+                Content::NewJobs => Some(self.next_producer.lock().await),
+                Content::StoredJobs | Content::Result { .. } => None,
+            };
             Arc::clone(&self.room).acquire_many_owned(permits).await
         });
         let give_up_at = || runtime.transfer_watch.extend(self.deadline(transfer, 0));
@@ -251,9 +263,7 @@ mod tests {
         let send = async |(index, &(bytes, takes)): (usize, &(usize, Option<u64>))| {
             let mut transfer = Transfer {
                 bytes,
-                is_result: false,
-                node: None,
-                is_bulk: false,
+                content: Content::StoredJobs,
                 patience: Duration::from_secs(4),
                 since: runtime.clock.now(),
             };
@@ -286,7 +296,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_one_waiting_list_is_ahead_of_worker() {
         let ends = ends_with(&[(BATCH, Some(1_000)); 5], |index, transfer| {
-            transfer.is_bulk = index < 4
+            if index < 4 {
+                transfer.content = Content::NewJobs;
+            }
         })
         .await;
         assert_eq!(ends, [1_000, 2_000, 4_000, 5_000, 3_000].map(|end| (end, true)));
@@ -294,14 +306,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn blocked_jobs_hold_up_no_result() {
-        let second_is_result = |index: usize, transfer: &mut Transfer| transfer.is_result = index == 1;
+        let second_is_result = |index: usize, transfer: &mut Transfer| {
+            if index == 1 {
+                transfer.content = Content::Result { node: None };
+            }
+        };
         let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], second_is_result).await;
         assert_eq!(ends, [(4_000, true), (100, true)]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn dead_node_holds_up_no_other() {
-        let on_own_node = |index: usize, transfer: &mut Transfer| transfer.node = Some(index.to_string().into());
+        let on_own_node = |index: usize, transfer: &mut Transfer| {
+            let node = Some(index.to_string().into());
+            transfer.content = Content::Result { node };
+        };
         let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], on_own_node).await;
         assert_eq!(ends, [(4_000, true), (100, true)]);
     }

@@ -16,7 +16,7 @@ use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::context::ManagerContext;
-use crate::context::transfers::{LARGE_BUDGET, Transfer, Turn};
+use crate::context::transfers::{Content, LARGE_BUDGET, Transfer, Turn};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
@@ -136,9 +136,7 @@ impl JobClient {
     pub(super) async fn turn_to_download(&self, bytes: usize) -> BackendResult<Turn> {
         let transfer = Transfer {
             bytes,
-            is_result: false,
-            node: None,
-            is_bulk: false,
+            content: Content::StoredJobs,
             patience: CALLER_TIMEOUT,
             since: self.background.clock.now(),
         };

@@ -10,7 +10,7 @@ use crate::backend::result_record::NewResult;
 use crate::backend::transfer::transfer_time;
 use crate::backend::{BackendResult, REPLY_TIMEOUT, ResultBackend, StoreResult, retry_transient};
 use crate::background::runtime::{BackgroundRuntime, Deadline, Elapsed};
-use crate::context::transfers::Transfer;
+use crate::context::transfers::{Content, Transfer};
 use crate::context::warnings::Warning;
 
 /// What the request that caches a result does to the lock.
@@ -34,9 +34,9 @@ pub(super) async fn store_result(
     };
     let transfer = Transfer {
         bytes: result.record.len(),
-        is_result: true,
-        node: context.backend.node_of(lease.claim.name()),
-        is_bulk: false,
+        content: Content::Result {
+            node: context.backend.node_of(lease.claim.name()),
+        },
         patience: lease.options.ttl,
         since: background.clock.now(),
     };

@@ -16,7 +16,7 @@ use super::withdrawal::Withdrawal;
 use crate::backend::jobs::{EnqueueReply, NewJob};
 use crate::backend::{Applied, BackendResult, task_stopped};
 use crate::context::ManagerContext;
-use crate::context::transfers::Transfer;
+use crate::context::transfers::{Content, Transfer};
 use crate::error::LockError;
 use crate::hold::refusals;
 use crate::job_id::JobId;
@@ -94,9 +94,7 @@ async fn send(operation: Operation, jobs: Vec<NewJob>, origins: Arc<[Origin]>, m
     let client = &operation.client;
     let transfer = Transfer {
         bytes: jobs.iter().map(NewJob::bytes).sum(),
-        is_result: false,
-        node: None,
-        is_bulk: true,
+        content: Content::NewJobs,
         patience: client.call_timeout(),
         since: client.background.clock.now(),
     };
