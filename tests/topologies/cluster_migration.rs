@@ -53,6 +53,23 @@ async fn lease_survives_migration_between_nodes_without_host_names() {
     assert_lease_survives_migration("hostname").await;
 }
 
+#[tokio::test]
+async fn error_names_permission_that_finds_node_without_host_name() {
+    let cluster = ClusterGroup::start();
+    for node in cluster.nodes() {
+        node.cli(&["CONFIG", "SET", "cluster-preferred-endpoint-type", "hostname"]);
+    }
+    let locks = LockManager::connect(cluster.url()).await.unwrap();
+    let guard = locks.lock("job").ttl(LONG).acquire().await.unwrap();
+    let source = cluster.node(cluster.node_of(LOCK));
+    start_migration(&cluster).move_keys();
+    source.cli(&["ACL", "SETUSER", "default", "-cluster|nodes"]);
+    let error = guard.extend().await.unwrap_err();
+    assert!(error.to_string().contains("allow `+cluster|nodes`"), "{error}");
+    source.cli(&["ACL", "SETUSER", "default", "+cluster|nodes"]);
+    guard.extend().await.unwrap();
+}
+
 async fn assert_lease_survives_migration(endpoint_type: &str) {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {

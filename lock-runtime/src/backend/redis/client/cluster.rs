@@ -155,11 +155,9 @@ impl Cluster {
                     }
                 }
                 Err(CommandError::Ask(address)) if address.starts_with("?:") => {
-                    match migration_target::find(&node, slot, deadline).await {
-                        Ok(Some(ip)) => ask_address = Some(address.replacen('?', &ip, 1)),
-                        Ok(None) => retry_delay(deadline).await,
-                        // Perhaps the user lacks the permission. The next try says what to set.
-                        Err(_) => ask_address = Some(address),
+                    match migration_target::find(&node, slot, deadline).await? {
+                        Some(ip) => ask_address = Some(address.replacen('?', &ip, 1)),
+                        None => retry_delay(deadline).await,
                     }
                 }
                 Err(CommandError::Ask(address)) => ask_address = Some(with_host(address, asked)),
