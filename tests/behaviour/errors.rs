@@ -134,6 +134,10 @@ async fn control_characters_of_key_are_escaped_in_refusals_of_jobs() {
         let text = enqueue(document).await.unwrap_err().to_string();
         assert!(text.contains(cause) && text.contains(r"`a\n\u{1b}[2J`"), "{text:?}");
     }
+    // This worker lacks the job's state.
+    let report = locks.worker().run_until_idle().await.unwrap();
+    let text = report.failures()[0].to_string();
+    assert!(text.contains(r"`a\n\u{1b}[2J`"), "{text:?}");
 }
 
 #[tokio::test]
