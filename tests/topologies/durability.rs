@@ -141,6 +141,26 @@ async fn stock_server_refuses_jobs_and_once_until_it_is_mended() {
 }
 
 #[tokio::test]
+async fn advice_for_stock_server_keeps_its_data_through_restart() {
+    let mut server = RedisServer::start_stock();
+    // This makes the append-only file take half a second.
+    server.cli(&["CONFIG", "SET", "rdb-key-save-delay", "500000"]);
+    server.cli(&["SET", "cart", "3 books"]);
+    let locks = manager(&server.url(), "one").await;
+    let error = run_once(&locks, "payment").await.unwrap_err();
+    follow_advice(&error);
+    let text = error.to_string();
+    let awaited = Vec::from_iter(text.split('`').filter(|part| part.starts_with("aof_")));
+    eventually("the append-only file", TIMEOUT, async || {
+        let info = server.cli(&["INFO", "persistence"]);
+        awaited.iter().all(|line| info.contains(line))
+    })
+    .await;
+    server.restart_with(|config| _ = config.set("appendonly", "yes"));
+    assert_eq!(server.cli(&["GET", "cart"]), "3 books");
+}
+
+#[tokio::test]
 async fn stock_server_is_accepted_on_request_and_worker_runs_what_is_stored() {
     let server = RedisServer::start_stock();
     for url in [server.url(), server.unix_url()] {

@@ -61,9 +61,11 @@ impl Durability {
             return Ok(());
         }
         let endpoint = master.connections.endpoint(deadline).await?;
+        // With `--appendonly yes`, Redis starts empty unless it has finished writing that file.
         Err(BackendError::not_durable(format!(
             "without AOF or a replica, a crash of Redis loses jobs and `once` results; run `{} CONFIG SET appendonly \
-             yes` and always start it with `--appendonly yes`",
+             yes`, wait until `INFO persistence` shows `aof_rewrite_in_progress:0` and `aof_rewrite_scheduled:0`, and \
+             from then on start it with `--appendonly yes`",
             endpoint.redis_cli()
         )))
     }
