@@ -93,7 +93,16 @@ async fn error_names_missing_command() {
         let error = first_error(&server.url_with(CREDENTIALS, "")).await;
         let error = error.unwrap_or_else(|| panic!("{missing} is not needed"));
         assert!(error.is_unavailable(), "{missing}: {error:?}");
-        assert!(error.to_string().contains(missing), "{missing}: {error}");
+        let text = error.to_string();
+        assert!(text.contains(missing), "{missing}: {text}");
+        if !text.contains(&format!("to run {missing}")) {
+            assert!(text.contains("`acl log`"), "{missing}: {text}");
+            let log = server.cli(&["acl", "log"]);
+            assert!(
+                log.lines().any(|line| line.eq_ignore_ascii_case(missing)),
+                "{missing}: {log}"
+            );
+        }
     }
 }
 

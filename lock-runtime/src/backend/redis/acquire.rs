@@ -226,8 +226,8 @@ impl RedisBackend {
         if !self.0.has_warned_of_wait_queue.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "cannot use the wait queue, so waiting callers get locks more slowly and out of order; either the \
-                 Redis user lacks a permission (it needs TIME, EXISTS, ZADD, ZREM, ZRANGE and PUBSUB), or the server \
-                 is out of memory"
+                 Redis user lacks a permission (it needs TIME, EXISTS, ZADD, ZREM, ZRANGE, PEXPIRE and PUBSUB; `acl \
+                 log` on the server names it), or the server is out of memory"
             );
         }
     }

@@ -32,7 +32,8 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         None if advice == PERMISSIONS => match denied_command(&error) {
             Some(command) => format!("the Redis user lacks a permission to run {command} ({error}); {advice}"),
             None => format!(
-                "the Redis user lacks a permission (cause: {}); {advice}. {SCRIPT_PERMISSIONS}",
+                "the Redis user lacks a permission, which `acl log` on the server names (cause: {}); {advice}. \
+                 {SCRIPT_PERMISSIONS}",
                 without_name(&error)
             ),
         },
