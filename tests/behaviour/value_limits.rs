@@ -35,6 +35,7 @@ fn assert_not_stored<T>(repeat: Result<T, LockError>, cause: &str) {
     assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
     let source = error.source().unwrap().to_string();
     assert!(source.contains(cause), "{source}");
+    assert!(error.to_string().contains(cause), "{error}");
 }
 
 #[tokio::test]
@@ -62,6 +63,24 @@ async fn options_and_newtypes_are_no_levels_but_are_limited_too() {
     repeat(locks, list).await.unwrap();
     let chain = (0..VERY_DEEP).fold(Chain(None), |inner, _| Chain(Some(Box::new(inner))));
     assert_not_stored(repeat(locks, chain).await, "127 levels");
+}
+
+#[tokio::test]
+async fn deep_result_with_nan_names_both_causes_and_is_stored_once_it_is_flat() {
+    #[derive(Serialize, Deserialize)]
+    struct Node {
+        weight: f64,
+        next: Option<Box<Node>>,
+    }
+
+    let locks = &LockManager::in_memory();
+    let node = |next| Some(Box::new(Node { weight: f64::NAN, next }));
+    for levels in [65, MAX_LEVELS] {
+        let list = (0..levels).fold(None, |next, _| node(next));
+        assert_not_stored(repeat(locks, list).await, "such as NaN; flatten it");
+    }
+    let flat = repeat(locks, vec![f64::NAN; MAX_LEVELS]).await.unwrap();
+    assert!(flat[MAX_LEVELS - 1].is_nan());
 }
 
 #[tokio::test]
@@ -93,6 +112,7 @@ async fn argument_that_is_too_deep_is_refused() {
         let error = import(locks, nested(levels)).await.unwrap_err();
         assert!(matches!(error, LockError::Unstorable { .. }), "{error}");
         assert!(error.source().unwrap().to_string().contains("127 levels"));
+        assert!(error.to_string().contains("flatten it"), "{error}");
     }
     let outcome = import(locks, nested(MAX_LEVELS)).await.unwrap();
     assert!(matches!(outcome, Outcome::Queued(_)), "{outcome:?}");

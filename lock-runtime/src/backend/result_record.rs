@@ -17,7 +17,7 @@ use serde_json::value::RawValue;
 use crate::duration::millis;
 use crate::encoding::unread::FindRenamed;
 use crate::encoding::{EncodingError, Fields, ReadBack, field, hash_value, object};
-use crate::error::{LockError, OtherFunction};
+use crate::error::{LockError, NotStored, OtherFunction};
 use crate::key::Key;
 use crate::sync::Mutex;
 
@@ -140,7 +140,7 @@ impl ResultSpec {
             Some(json) => Ok(CachedValue { key: key.clone(), json }),
             None => {
                 let error: String = field(&fields, "error").unwrap_or_default();
-                Err(unreadable(format!("the value could not be stored: {error}").into()))
+                Err(unreadable(NotStored(error).into()))
             }
         }
     }

@@ -42,7 +42,8 @@ pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 
 /// The only field of a JSON object that wraps RON text.
 const RON_FIELD: &str = "$ron";
-const TOO_DEEP: &str = "the value is nested too deeply";
+const TOO_DEEP: &str =
+    "the value is nested too deeply for one with a part that JSON cannot hold, such as NaN; flatten it";
 
 /// Encodes a result as JSON. Falls back to RON if the JSON does not decode to the same value, and
 /// fails if neither does, or if the text has more than [`MAX_RESULT_BYTES`].
@@ -113,9 +114,12 @@ fn from_ron(text: &str) -> Result<Option<Value>, EncodingError> {
     let Some(ron) = ron_text(text)? else {
         return Ok(None);
     };
-    Ok(Some(
-        ron::from_str(&ron).map_err(|_| format!("{TOO_DEEP}, or damaged"))?,
-    ))
+    match ron::from_str(&ron) {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.code == ron::Error::ExceededRecursionLimit => Err(TOO_DEEP.into()),
+        // The error may quote the value.
+        Err(_) => Err("the value is damaged".into()),
+    }
 }
 
 /// Returns the RON that `text` wraps, or `None` if it is plain JSON.

@@ -39,10 +39,10 @@ use crate::key::{Key, Keys};
 /// use lock_runtime::LockError;
 ///
 /// fn advice(error: &LockError) -> &'static str {
-///     if error.is_conflict() || error.is_unavailable() {
-///         "this body did not run, so try again later"
-///     } else if error.is_lost() {
+///     if error.is_lost() {
 ///         "the body may have run in part"
+///     } else if error.retry_after().is_some() {
+///         "this body did not run, so try again later"
 ///     } else {
 ///         "read the message"
 ///     }
@@ -224,11 +224,12 @@ pub enum LockError {
         limit: usize,
     },
     /// The job was not enqueued, because an argument does not survive serialization and
-    /// deserialization unchanged. The body did not run. Check the argument's `Serialize` and
-    /// `Deserialize` implementations.
+    /// deserialization unchanged, or is nested too deeply. The body did not run. The message says
+    /// what to change.
     #[cfg(feature = "queue")]
     #[error(
-        "cannot enqueue a job for lock `{key}`: the argument `{argument}` fails to round-trip through serde",
+        "cannot enqueue a job for lock `{key}`: the argument `{argument}` fails to round-trip through serde: {}",
+        &**.source,
         key = .key.escaped()
     )]
     #[non_exhaustive]
@@ -361,6 +362,13 @@ pub(crate) struct OtherFunction {
     /// The same, including the type of a method.
     pub(crate) qualified: String,
 }
+
+/// The source of an [`UnreadableResult`](LockError::UnreadableResult) that has only the reason why
+/// its value is missing.
+#[cfg(feature = "once")]
+#[derive(Debug, thiserror::Error)]
+#[error("the value could not be stored: {0}")]
+pub(crate) struct NotStored(pub(crate) String);
 
 /// What needs a lock that its surrounding body holds.
 #[derive(Clone, Copy)]

@@ -3,9 +3,9 @@
 use std::error::Error;
 use std::fmt;
 
-#[cfg(feature = "once")]
-use super::OtherFunction;
 use super::{LockError, Reentry};
+#[cfg(feature = "once")]
+use super::{NotStored, OtherFunction};
 use crate::key::Key;
 
 /// Shows the message first, and then its causes and the variant, because `unwrap` and `main` print
@@ -61,6 +61,9 @@ pub(super) fn after_unreadable(source: &(dyn Error + 'static)) -> String {
             "if its type has changed, add `#[serde(default)]` to a new field, or `#[serde(alias = \"old_name\")]` to a \
              renamed one; `LockManager::forget` deletes the result, but the body then runs again"
                 .to_owned()
+        }
+        None if source.is::<NotStored>() => {
+            format!("{source}. After that is mended, `LockManager::forget` lets the body run again")
         }
         None => "if it is safe to run the call again, delete the result with `LockManager::forget`".to_owned(),
     }
