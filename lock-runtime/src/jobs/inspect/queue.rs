@@ -44,7 +44,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// Every method can return:
 ///
-/// - [`LockError::Unavailable`], after at most 5 s, if the backend does not reply;
+/// - [`LockError::Unavailable`], after at most 5 s, if the backend does not reply; beside large
+///   jobs or results, that takes [longer](crate::guide::production#limits);
 /// - [`LockError::Unsupported`], if the backend has no job queue;
 /// - [`LockError::ShutDown`], once the grace period of a [shutdown](LockManager::shutdown) is over.
 ///   Nothing was changed then. An operation that has begun gets its reply, or `Unavailable`. Only

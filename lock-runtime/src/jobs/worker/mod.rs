@@ -316,7 +316,9 @@ impl Worker {
     /// Jobs for later stay in the queue. So do retries that are not due yet, and the jobs behind
     /// them. But it waits for the retry of a job whose worker has died.
     ///
-    /// A job that fails or panics is no error here, so **check the report**.
+    /// A job that fails or panics is no error here, so **check the report**. Like any worker, it
+    /// logs and outlasts each error of the backend, even a missing permission. To give up, put it
+    /// in a timeout.
     ///
     /// ```
     /// use lock_runtime::{LockError, LockManager, distributed_lock};
