@@ -43,6 +43,7 @@ mod restarts;
 mod retry_if;
 mod rolling_deploy;
 mod scheduled;
+mod shared_link;
 mod shutdown;
 mod slots;
 mod slow_link;

@@ -171,8 +171,13 @@ impl Proxy {
 
     /// Limits each direction to this many bits a second, which all connections share fairly.
     pub fn set_bandwidth(&self, bits_per_second: u32) {
-        self.shared.upload.set(bits_per_second);
-        self.shared.download.set(bits_per_second);
+        Self::share_bandwidth(std::slice::from_ref(self), bits_per_second);
+    }
+
+    /// Like [`Proxy::set_bandwidth`], with one link for all `proxies`.
+    pub fn share_bandwidth(proxies: &[Proxy], bits_per_second: u32) {
+        Bandwidth::share(proxies.iter().map(|proxy| &proxy.shared.upload), bits_per_second);
+        Bandwidth::share(proxies.iter().map(|proxy| &proxy.shared.download), bits_per_second);
     }
 
     /// Replaces a bulk string in replies. Only for short replies in UTF-8, which arrive in one

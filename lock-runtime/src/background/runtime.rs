@@ -105,6 +105,23 @@ impl BackgroundRuntime {
         .await
     }
 
+    /// Like [`timeout_at`](Self::timeout_at), but asks for the `limit` again when it is reached.
+    #[cfg(feature = "once")]
+    pub(crate) async fn postponable_timeout<F: Future>(
+        &self,
+        limit: impl Fn() -> BootInstant,
+        future: F,
+    ) -> Result<F::Output, Elapsed> {
+        let mut future = pin!(future);
+        loop {
+            let planned = limit();
+            let output = self.timeout_at(planned, future.as_mut()).await;
+            if output.is_ok() || self.is_stopped() || limit() <= planned {
+                return output;
+            }
+        }
+    }
+
     /// Wakes `waker` at the time `at`, or when the runtime is stopped, unless the alarm is dropped
     /// first.
     pub(crate) fn alarm(&self, at: BootInstant, waker: Waker) -> Alarm {

@@ -4,26 +4,28 @@
 //! and the renewals behind them too. So they queue here, and the time of each counts from its turn.
 //! Lock requests and renewals take no turn.
 
+mod window;
+
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{MutexGuard, Notify};
 
+use self::window::Window;
 use crate::backend::transfer::{excused_bytes, is_large, transfer_time};
-use crate::backend::{Away, BackendError, BackendResult, REPLY_GRACE, runtime_ended};
-use crate::background::clock::{BootInstant, Clock};
+use crate::backend::{Away, BackendError, BackendResult, REPLY_GRACE};
+use crate::background::clock::BootInstant;
 use crate::background::latency::MIN_STALL_TIMEOUT;
 use crate::background::runtime::BackgroundRuntime;
 use crate::sync::Mutex;
 
-/// Small transfers share a connection with lock requests. On the slowest link, a full budget delays
-/// those by half a second.
-const SMALL_BUDGET: u32 = 256 * 1024;
+/// Small transfers share a connection with lock requests, so their budget follows the link's speed.
+/// Even at its minimum, two transfers that are stuck leave room for tiny ones.
+const MIN_SMALL_BUDGET: usize = 64 * 1024;
+const MAX_SMALL_BUDGET: usize = 256 * 1024;
 /// A larger transfer takes the whole budget.
-pub(crate) const LARGE_BUDGET: u32 = 512 * 1024;
+pub(crate) const LARGE_BUDGET: usize = 512 * 1024;
 
 /// Each size has a budget of its own, so that a single job does not wait behind a hundred lists. So
 /// have results, which a blocked queue must not keep from being stored, and so has each node of a
@@ -31,8 +33,6 @@ pub(crate) const LARGE_BUDGET: u32 = 512 * 1024;
 #[derive(Default)]
 pub(crate) struct Transfers {
     budgets: Mutex<BTreeMap<BudgetName, Arc<Budget>>>,
-    /// The sum of the `excused_bytes` of all budgets.
-    total: Arc<AtomicUsize>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -70,22 +70,21 @@ pub(crate) struct Turn {
     pub(crate) timeout: Duration,
     budget: Arc<Budget>,
     bytes: usize,
-    clock: Clock,
-    _room: OwnedSemaphorePermit,
+    began: BootInstant,
+    runtime: Arc<BackgroundRuntime>,
 }
 
 struct Budget {
-    bytes: u32,
-    /// Has a permit for each byte, and serves in the order of arrival.
-    room: Arc<Semaphore>,
-    /// The transfer of new jobs that has this may wait for room.
+    /// The transfer that has this is the next to get room. The others wait in the order of arrival.
+    line: tokio::sync::Mutex<()>,
+    turn_ended: Notify,
+    /// The transfer of new jobs that has this may join the line.
     next_producer: tokio::sync::Mutex<()>,
     progress: Mutex<Progress>,
-    total: Arc<AtomicUsize>,
 }
 
-#[derive(Default)]
 struct Progress {
+    window: Window,
     bytes_in_flight: usize,
     /// How many of them the transfers of other budgets wait for.
     excused_bytes: usize,
@@ -102,14 +101,15 @@ impl Transfers {
     ///
     /// Poll this on the background thread: a caller that is not polled would keep its room from
     /// the others. Cancel safe.
-    pub(crate) async fn turn(&self, transfer: Transfer, runtime: &BackgroundRuntime) -> BackendResult<Turn> {
+    pub(crate) async fn turn(&self, transfer: Transfer, runtime: &Arc<BackgroundRuntime>) -> BackendResult<Turn> {
         let budget = self.budget_for(&transfer);
-        let permits = u32::try_from(transfer.bytes).unwrap_or(u32::MAX).min(budget.bytes);
-        let (room, has_waited) = match Arc::clone(&budget.room).try_acquire_many_owned(permits) {
-            Ok(room) => (room, false),
-            Err(_) => (Box::pin(budget.wait_for(permits, &transfer, runtime)).await?, true),
+        let first_in_line = budget.line.try_lock().ok();
+        let (_first_in_line, has_waited) = match first_in_line.filter(|_| budget.has_room(&transfer, runtime)) {
+            Some(first_in_line) => (first_in_line, false),
+            None => (Box::pin(budget.wait_for_room(&transfer, runtime)).await?, true),
         };
-        let timeout = budget.deadline(&transfer, transfer.bytes).since(runtime.clock.now());
+        let now = runtime.clock.now();
+        let timeout = budget.deadline(&transfer, transfer.bytes, runtime).since(now);
         // A request without time for its reply would only leave its outcome unknown.
         if timeout < MIN_STALL_TIMEOUT {
             let progress = budget.progress.lock();
@@ -117,13 +117,13 @@ impl Transfers {
                 return Err(progress.not_sent());
             }
         }
-        budget.count(transfer.bytes);
+        budget.count(transfer.bytes, runtime);
         Ok(Turn {
             timeout: timeout.max(REPLY_GRACE),
-            budget,
+            budget: Arc::clone(&budget),
             bytes: transfer.bytes,
-            clock: runtime.clock,
-            _room: room,
+            began: now,
+            runtime: Arc::clone(runtime),
         })
     }
 
@@ -136,60 +136,78 @@ impl Transfers {
             is_large: is_large(transfer.bytes),
             content,
         };
-        let bytes = if name.is_large { LARGE_BUDGET } else { SMALL_BUDGET };
-        let new_budget = || {
-            Arc::new(Budget {
-                bytes,
-                room: Arc::new(Semaphore::new(bytes as usize)),
-                next_producer: tokio::sync::Mutex::default(),
-                progress: Mutex::default(),
-                total: Arc::clone(&self.total),
-            })
+        let window = if name.is_large {
+            Window::new(LARGE_BUDGET, LARGE_BUDGET)
+        } else {
+            Window::new(MIN_SMALL_BUDGET, MAX_SMALL_BUDGET)
         };
+        let new_budget = || Arc::new(Budget::new(window));
         Arc::clone(self.budgets.lock().entry(name).or_insert_with(new_budget))
     }
 }
 
 impl Budget {
-    fn count(&self, bytes: usize) {
+    fn new(window: Window) -> Self {
+        Self {
+            line: tokio::sync::Mutex::default(),
+            turn_ended: Notify::new(),
+            next_producer: tokio::sync::Mutex::default(),
+            progress: Mutex::new(Progress {
+                window,
+                bytes_in_flight: 0,
+                excused_bytes: 0,
+                answered_at: None,
+                failed_at: None,
+                failure: None,
+            }),
+        }
+    }
+
+    fn has_room(&self, transfer: &Transfer, runtime: &BackgroundRuntime) -> bool {
+        let progress = self.progress.lock();
+        progress.bytes_in_flight == 0
+            || progress.bytes_in_flight + transfer.bytes <= progress.window.bytes(runtime.clock.now())
+    }
+
+    fn count(&self, bytes: usize, runtime: &BackgroundRuntime) {
         let mut progress = self.progress.lock();
         progress.bytes_in_flight += bytes;
         progress.excused_bytes += excused_bytes(bytes);
-        self.total.fetch_add(excused_bytes(bytes), Ordering::Relaxed);
+        runtime.transfer_watch.begin(excused_bytes(bytes));
     }
 
-    async fn wait_for(
+    async fn wait_for_room(
         &self,
-        permits: u32,
         transfer: &Transfer,
         runtime: &BackgroundRuntime,
-    ) -> BackendResult<OwnedSemaphorePermit> {
-        let mut room = pin!(async {
+    ) -> BackendResult<MutexGuard<'_, ()>> {
+        let room = async {
             let _next = match transfer.content {
                 Content::NewJobs => Some(self.next_producer.lock().await),
                 Content::StoredJobs | Content::Result { .. } => None,
             };
-            Arc::clone(&self.room).acquire_many_owned(permits).await
-        });
-        let give_up_at = || runtime.transfer_watch.extend(self.deadline(transfer, 0));
-        loop {
-            let deadline = give_up_at();
-            if let Ok(room) = runtime.timeout_at(deadline, room.as_mut()).await {
-                return room.map_err(|_| runtime_ended());
+            let first_in_line = self.line.lock().await;
+            // Only the end of a turn makes room: a window does not open without an answer.
+            while !self.has_room(transfer, runtime) {
+                self.turn_ended.notified().await;
             }
-            if runtime.is_stopped() || give_up_at() <= deadline {
-                return Err(self.progress.lock().not_sent());
-            }
-        }
+            first_in_line
+        };
+        let give_up_at = || runtime.transfer_watch.extend(self.deadline(transfer, 0, runtime));
+        let room = runtime.postponable_timeout(give_up_at, room).await;
+        room.map_err(|_| self.progress.lock().not_sent())
     }
 
     /// Returns when `transfer` gives up, if it needs `more_bytes` and those in flight. Its time
     /// counts from the last answer, so that all transfers give up together in an outage.
-    fn deadline(&self, transfer: &Transfer, more_bytes: usize) -> BootInstant {
+    fn deadline(&self, transfer: &Transfer, more_bytes: usize, runtime: &BackgroundRuntime) -> BootInstant {
         let progress = self.progress.lock();
         // The other budgets share the link, and on PostgreSQL the session. Half of their bytes
         // count, because the time for a byte has that margin.
-        let elsewhere = self.total.load(Ordering::Relaxed) - progress.excused_bytes;
+        let elsewhere = runtime
+            .transfer_watch
+            .bytes_in_flight()
+            .saturating_sub(progress.excused_bytes);
         let needed = transfer_time(progress.bytes_in_flight + more_bytes + elsewhere / 2) + REPLY_GRACE;
         // If only some transfers fail, as new jobs do on a full server, the answers to the others
         // must not give each of those a new time.
@@ -214,15 +232,17 @@ impl Progress {
 impl Turn {
     /// Passes the turn on. `reply` is the outcome of the request, after its retries.
     pub(crate) fn end<T>(self, reply: &BackendResult<T>) {
+        let now = self.runtime.clock.now();
         let mut progress = self.budget.progress.lock();
         match reply {
             Err(failure) if !failure.kind.is_final() => {
-                progress.failed_at = Some(self.clock.now());
+                progress.failed_at = Some(now);
                 progress.failure = Some(failure.without_source());
             }
             Ok(_) | Err(_) => {
-                progress.answered_at = Some(self.clock.now());
+                progress.answered_at = Some(now);
                 progress.failure = None;
+                progress.window.record_answer(self.bytes, self.began, now);
             }
         }
     }
@@ -233,9 +253,9 @@ impl Drop for Turn {
         let mut progress = self.budget.progress.lock();
         progress.bytes_in_flight -= self.bytes;
         progress.excused_bytes -= excused_bytes(self.bytes);
-        self.budget
-            .total
-            .fetch_sub(excused_bytes(self.bytes), Ordering::Relaxed);
+        self.runtime.transfer_watch.end(excused_bytes(self.bytes));
+        drop(progress);
+        self.budget.turn_ended.notify_one();
     }
 }
 
@@ -246,7 +266,7 @@ mod tests {
 
     use super::*;
 
-    const BATCH: usize = LARGE_BUDGET as usize;
+    const BATCH: usize = LARGE_BUDGET;
     const MIB: usize = 1024 * 1024;
 
     /// Starts the transfers together. The server answers each after its milliseconds, or never.
@@ -257,7 +277,7 @@ mod tests {
 
     /// `change` gets each transfer with its index.
     async fn ends_with(all: &[(usize, Option<u64>)], change: fn(usize, &mut Transfer)) -> Vec<(u128, bool)> {
-        let runtime = BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current());
+        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
         let transfers = Transfers::default();
         let began = Instant::now();
         let send = async |(index, &(bytes, takes)): (usize, &(usize, Option<u64>))| {
@@ -285,6 +305,16 @@ mod tests {
     async fn time_of_transfer_counts_from_its_turn() {
         let expected = [(3_000, true), (6_000, true), (9_000, true)];
         assert_eq!(ends(&[(BATCH, Some(3_000)); 3]).await, expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_budget_grows_only_if_answers_are_quick() {
+        let in_rounds = async |millis| {
+            let ends = ends(&[(30_000, Some(millis)); 14]).await;
+            Vec::from_iter(ends.chunk_by(|one, other| one == other).map(<[_]>::len))
+        };
+        assert_eq!(in_rounds(100).await, [2, 4, 7, 1]);
+        assert_eq!(in_rounds(1_000).await, [2; 7]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -27,7 +27,7 @@ use crate::telemetry::Telemetry;
 pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What a reply with jobs counts as, if nothing is known of their size.
-pub(super) const UNKNOWN_SIZE: usize = LARGE_BUDGET as usize;
+pub(super) const UNKNOWN_SIZE: usize = LARGE_BUDGET;
 
 #[derive(Clone)]
 pub(super) struct JobClient {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::refused_result::store_or_record_refusal;
 use super::state::LeaseInner;
 use crate::backend::result_record::NewResult;
-use crate::backend::transfer::transfer_time;
+use crate::backend::transfer::{is_large, transfer_time};
 use crate::backend::{BackendResult, REPLY_TIMEOUT, ResultBackend, StoreResult, retry_transient};
 use crate::background::runtime::{BackgroundRuntime, Deadline, Elapsed};
 use crate::context::transfers::{Content, Transfer};
@@ -87,7 +87,17 @@ async fn write(
     // A write without a reply may be lost, so it is repeated. It may also be slow, as the next
     // would be, so it is still awaited.
     let mut first_write = pin!(store(deadline.left()));
-    match deadline.within(reply_timeout).limit(&mut first_write).await {
+    let runtime = deadline.runtime();
+    let overdue_at = deadline.within(reply_timeout).at();
+    // A second upload would only slow down the first.
+    let repeat_at = || {
+        if is_large(result.record.len()) {
+            runtime.transfer_watch.extend(overdue_at)
+        } else {
+            overdue_at
+        }
+    };
+    match runtime.postponable_timeout(repeat_at, &mut first_write).await {
         Ok(Err(failure)) if !failure.kind.is_final() && !deadline.left().is_zero() => retries.await,
         Ok(reply) => reply,
         Err(Elapsed) => tokio::select! {

@@ -1,6 +1,6 @@
 //! Limits the rate of one direction of a proxy.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -11,7 +11,7 @@ const PACKET_BYTES: usize = 4_096;
 const BURST: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
-pub(super) struct Bandwidth(Mutex<Option<Limit>>);
+pub(super) struct Bandwidth(Mutex<Option<Arc<Mutex<Limit>>>>);
 
 #[derive(Debug)]
 struct Limit {
@@ -20,11 +20,14 @@ struct Limit {
 }
 
 impl Bandwidth {
-    pub(super) fn set(&self, bits_per_second: u32) {
-        *self.0.lock().unwrap() = Some(Limit {
+    pub(super) fn share<'a>(all: impl Iterator<Item = &'a Self>, bits_per_second: u32) {
+        let limit = Arc::new(Mutex::new(Limit {
             bits_per_second,
             busy_until: Instant::now(),
-        });
+        }));
+        for bandwidth in all {
+            *bandwidth.0.lock().unwrap() = Some(Arc::clone(&limit));
+        }
     }
 
     /// Waits until the start of `bytes` has passed the link, and returns its length.
@@ -32,9 +35,10 @@ impl Bandwidth {
         let length = bytes.len().min(PACKET_BYTES);
         let now = Instant::now();
         let passed = {
-            let Some(limit) = &mut *self.0.lock().unwrap() else {
+            let Some(limit) = self.0.lock().unwrap().clone() else {
                 return bytes.len();
             };
+            let mut limit = limit.lock().unwrap();
             let takes = Duration::from_secs(8 * length as u64) / limit.bits_per_second;
             limit.busy_until = limit.busy_until.max(now - BURST) + takes;
             limit.busy_until

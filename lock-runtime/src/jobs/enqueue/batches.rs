@@ -5,7 +5,7 @@ use std::iter;
 use crate::context::transfers::LARGE_BUDGET;
 
 const MAX_JOBS: usize = 1_000;
-const MAX_BYTES: usize = LARGE_BUDGET as usize;
+const MAX_BYTES: usize = LARGE_BUDGET;
 
 /// Returns the batches in order. A job above the size limit is a batch of its own.
 pub(crate) fn batches<T>(jobs: Vec<T>, bytes_of: impl Fn(&T) -> usize) -> impl Iterator<Item = Vec<T>> {

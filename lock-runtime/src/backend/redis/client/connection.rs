@@ -17,12 +17,12 @@ use super::multiplexer::Multiplexer;
 use super::posted::Sent;
 use super::replication::confirmation::{Confirmation, Replicas};
 use super::script::{ScriptCall, SentScripts};
-use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, is_large, transfer_time};
+use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, excused_bytes, is_large, shared_transfer_time};
 use crate::backend::written::Written;
-use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, admit};
+use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, REPLY_GRACE, admit};
 use crate::background::clock::BootInstant;
-use crate::background::latency::{Latency, MIN_STALL_TIMEOUT};
-use crate::background::runtime::Deadline;
+use crate::background::latency::{Latency, MAX_ROUND_TRIP, MIN_STALL_TIMEOUT};
+use crate::background::runtime::{BackgroundRuntime, Deadline};
 
 /// Limits the acquires in flight, so that renewals and releases never queue behind more than this
 /// many requests.
@@ -159,6 +159,11 @@ impl Connection {
     /// Returns true if CPU time matters more than a second round trip after a conflict.
     pub(crate) fn is_busy(&self, now: BootInstant) -> bool {
         self.state.multiplexer.is_busy(now)
+    }
+
+    /// Returns true if requests queue up beside the manager's transfers, to whichever server.
+    pub(super) fn is_congested(&self, runtime: &BackgroundRuntime) -> bool {
+        self.state.latency.get() > MAX_ROUND_TRIP && is_large(runtime.transfer_watch.bytes_in_flight())
     }
 
     pub(super) fn record_reply(&self, latency: Duration) {
@@ -371,8 +376,8 @@ impl Connection {
     }
 
     /// Resolves when an overdue request should be given up: at its deadline, or once this
-    /// connection is found to be dead. A large reply that keeps arriving postpones the deadline.
-    /// Returns whether the server is silent, or only slow.
+    /// connection is found to be dead. A large transfer that may be under way postpones the
+    /// deadline. Returns whether the server is silent, or only slow.
     ///
     /// `progress` is the value of [`Self::progress`] when the request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) -> Away {
@@ -382,26 +387,33 @@ impl Connection {
         // up without marking the connection as stalled.
         let runtime = deadline.runtime();
         let clock = runtime.clock;
-        if clock.now().since(sent) < MIN_STALL_TIMEOUT && self.excused_silence().is_zero() {
+        if clock.now().since(sent) < MIN_STALL_TIMEOUT && self.excused_silence(0).is_zero() {
             return Away::Silent;
         }
         let mut deadline = deadline.clone();
         let mut silent_since = sent;
+        let watch = &runtime.transfer_watch;
+        let mut traffic_since = watch.mark();
         loop {
+            let now = clock.now();
             let before = std::mem::replace(&mut progress, self.progress());
             if progress != before {
-                silent_since = clock.now();
-            } else if clock.now().since(silent_since) >= self.excused_silence()
+                silent_since = now;
+                traffic_since = watch.mark();
+            } else if now.since(silent_since) >= self.excused_silence(watch.bytes_since(traffic_since))
                 && !state.is_stalled.swap(true, Ordering::AcqRel)
                 && let Some(connections) = state.connections.upgrade()
             {
                 runtime.spawn(connections.replace_unless_slow(self.clone()));
             }
-            if self.has_large_transfer() && progress - before >= DOWNLOAD_STEP {
-                runtime
-                    .transfer_watch
-                    .excuse_until(Some(clock.now().plus(TRANSFER_GRACE)));
-                deadline = Deadline::after(runtime, deadline.left().max(TRANSFER_GRACE));
+            let excused = if self.has_large_transfer() && progress - before >= DOWNLOAD_STEP {
+                TRANSFER_GRACE
+            } else {
+                self.time_for_upload(now.since(silent_since), watch.bytes_since(traffic_since))
+            };
+            if !excused.is_zero() {
+                watch.excuse_until(Some(now.plus(excused)));
+                deadline = Deadline::after(runtime, deadline.left().max(excused));
             }
             let next_check = deadline.within(state.latency.stall_timeout(deadline.left()));
             if next_check.limit(state.dead.cancelled()).await.is_ok() || deadline.left().is_zero() {
@@ -410,13 +422,29 @@ impl Connection {
         }
     }
 
-    /// Returns for how long a healthy server may be silent, beyond its usual latency.
-    fn excused_silence(&self) -> Duration {
+    /// Returns for how long a healthy server may be silent, beyond its usual latency. `traffic` is
+    /// the bytes of the manager's transfers during that silence.
+    fn excused_silence(&self, traffic: usize) -> Duration {
+        self.silence_of_wait() + shared_transfer_time(self.greeted_upload(), traffic)
+    }
+
+    /// Returns how much longer requests wait for an upload after `silence`, before they ask again.
+    fn time_for_upload(&self, silence: Duration, traffic: usize) -> Duration {
+        let bytes = self.greeted_upload();
+        if !is_large(bytes) {
+            return Duration::ZERO;
+        }
+        let needed = shared_transfer_time(excused_bytes(bytes), traffic) + REPLY_GRACE;
+        needed.saturating_sub(silence).min(TRANSFER_GRACE)
+    }
+
+    /// Returns the bytes that are being uploaded, or zero while their greeting has no reply.
+    fn greeted_upload(&self) -> usize {
         let state = &self.state;
         if self.progress() == state.progress_before_upload.load(Ordering::Relaxed) {
-            return self.silence_of_wait();
+            return 0;
         }
-        self.silence_of_wait() + transfer_time(state.uploading.load(Ordering::Relaxed))
+        state.uploading.load(Ordering::Relaxed)
     }
 
     fn command_error(&self, error: RedisError) -> CommandError {

@@ -27,8 +27,8 @@ use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 #[derive(Clone)]
 pub(crate) struct ReplicatedServer {
     pub(crate) connections: Connections,
-    /// A second connection, which is opened only if the first waits for replicas. WAIT blocks its
-    /// connection, and must not delay renewals.
+    /// A second connection, which is opened only if the first would delay renewals: by a WAIT for
+    /// replicas, which blocks it, or because transfers fill the link.
     renewals: Connections,
     /// Opened by the first large transfer, which would delay all requests behind it.
     transfers: Connections,
@@ -76,7 +76,7 @@ impl ReplicatedServer {
 
     /// Call this before an acquire on `connection`.
     pub(crate) fn prepare_renewals(&self, connection: &Connection, runtime: &BackgroundRuntime) {
-        if connection.needs_replicas() {
+        if connection.needs_replicas() || connection.is_congested(runtime) {
             self.renewals.open_in_background(runtime);
         }
     }
