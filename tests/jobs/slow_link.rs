@@ -7,7 +7,9 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use lock_runtime::jobs::{JobOutcome, JobState};
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Backend, Proxy, RedisServer, Remote, Server, TIMEOUT, Topology, at_rate, on_each_server, within};
+use lock_tests::{
+    Backend, Proxy, RedisServer, Remote, Server, TIMEOUT, Topology, at_rate, eventually, on_each_server, within,
+};
 use tokio::time::sleep;
 use tokio_postgres::NoTls;
 
@@ -50,12 +52,33 @@ async fn many_lists_and_large_job_are_enqueued(backend: Backend) {
         let calls = (0..jobs).map(|order| ship(&shop, order, "x".repeat(bytes), Action::Succeed));
         locks.queue().enqueue_all(calls)
     };
-    // On Redis, these share the connection of renewals. Sent at once, they would cost the lease.
     let small = (0..200).map(|_| list(1, 5_000));
     let lists = [list(1, LARGEST), list(130, 5_000), list(50, 5_000), list(50, 5_000)];
     let all = try_join_all(lists.into_iter().chain(small));
     beside_locks(&locks, all).await.unwrap();
     assert_eq!(counts(&locks).await, [431, 0, 0, 0]);
+}
+
+/// On Redis, small jobs share the connection of lock requests.
+#[tokio::test]
+async fn lock_request_passes_most_of_the_small_jobs() {
+    let server = Backend::Redis.start();
+    let (_proxy, locks) = behind_slow_link(&*server).await;
+    let shop = Shop::new(&locks);
+    let stored = AtomicUsize::new(0);
+    let enqueue = async |order| {
+        let call = ship(&shop, order, "x".repeat(20_000), Action::Succeed);
+        locks.queue().enqueue(call).await?;
+        Ok::<_, LockError>(stored.fetch_add(1, Ordering::Relaxed))
+    };
+    let count = || stored.load(Ordering::Relaxed);
+    let passing = async {
+        eventually("the first job", TIMEOUT, async || count() > 0).await;
+        let before = count();
+        locks.lock("called").run(async { count() - before }).await
+    };
+    let (_, ahead) = tokio::try_join!(try_join_all((0..80).map(enqueue)), passing).unwrap();
+    assert!(ahead < 40, "{ahead} jobs were ahead of the lock request");
 }
 
 /// The connections die `idle` after their last reply. `rtt` keeps a new login from fitting into the

@@ -10,7 +10,8 @@ use crate::background::clock::BootInstant;
 pub(crate) struct TransferWatch {
     /// In nanoseconds, and zero without a transfer.
     excused_until: AtomicU64,
-    /// The bytes of all transfers that have had their turn, and of those that have ended. Both wrap.
+    /// The bytes of the transfers that have had their turn, and of those that have ended. They wrap
+    /// around.
     begun_bytes: AtomicUsize,
     ended_bytes: AtomicUsize,
 }
