@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::LONG;
-use lock_tests::{Backend, ClusterGroup, Proxy, TIMEOUT, within};
+use lock_tests::{Backend, ClusterGroup, Proxy, TIMEOUT, eventually, within};
+use tokio::time::sleep;
 
 use crate::functions::ship;
 use crate::support::{Action, Shop, ms};
@@ -70,6 +71,38 @@ async fn large_result_with_quotes_is_stored_on_postgres() {
     let all = async { tokio::try_join!(large, store_small_results(&locks, 110)) };
     within(3 * TIMEOUT, "the uploads", all).await.unwrap();
     assert_eq!(proxy.requests_with(START), 1);
+}
+
+/// The upload of one result is excused for longer than its ttl, and another waits behind it.
+#[tokio::test]
+async fn result_is_stored_after_its_connection_has_died_beside_other_traffic() {
+    let server = Backend::Redis.start();
+    let proxy = Proxy::to(&*server);
+    let locks = LockManager::connect(proxy.url()).await.unwrap();
+    let value = START.to_owned() + &"x".repeat(1_000_000);
+    let keys = ["first", "second"];
+    proxy.set_bandwidth(LINK);
+    let fault_and_traffic = async {
+        eventually("the upload", TIMEOUT, async || proxy.requests_with(START) > 0).await;
+        // The greeting ahead of the upload is answered by then.
+        sleep(ms(300)).await;
+        proxy.freeze_senders_of(START);
+        proxy.set_bandwidth(u32::MAX);
+        for id in 0_u32.. {
+            store(&locks, format!("small:{id}"), LONG, "x".repeat(SMALL))
+                .await
+                .unwrap();
+            sleep(ms(20)).await;
+        }
+    };
+    let large = try_join_all(keys.map(|key| store(&locks, key.to_owned(), ms(3_000), value.clone())));
+    tokio::select! {
+        stored = within(ms(25_000), "the large results", large) => drop(stored.unwrap()),
+        () = fault_and_traffic => unreachable!(),
+    }
+    for key in keys {
+        assert_stored(&locks, key, &value).await;
+    }
 }
 
 #[tokio::test]

@@ -20,12 +20,6 @@ pub(crate) const DOWNLOAD_STEP: u64 = 16 * 1024;
 #[cfg(any(feature = "redis", feature = "postgres"))]
 pub(crate) const TRANSFER_GRACE: Duration = Duration::from_secs(2);
 
-/// A connection gets a fair share of a link, so the others hold it up by at most its own size each.
-/// This allows for both connections to each of seven cluster nodes. More would hide a dead
-/// connection behind the traffic of a fast link.
-#[cfg(feature = "redis")]
-const OTHER_CONNECTIONS: usize = 13;
-
 pub(crate) const fn is_large(bytes: usize) -> bool {
     bytes >= LARGE_BYTES
 }
@@ -39,14 +33,4 @@ pub(crate) fn excused_bytes(bytes: usize) -> usize {
 /// Returns how long a healthy link may take for this many bytes.
 pub(crate) fn transfer_time(bytes: usize) -> Duration {
     TIME_PER_BYTE.saturating_mul(u32::try_from(bytes).unwrap_or(u32::MAX))
-}
-
-/// Like [`transfer_time`], if the transfers on the link have had `traffic` bytes meanwhile, these
-/// included. Half of the others count, because the time for a byte has that margin.
-#[cfg(feature = "redis")]
-pub(crate) fn shared_transfer_time(bytes: usize, traffic: usize) -> Duration {
-    let others = traffic
-        .saturating_sub(bytes)
-        .min(bytes.saturating_mul(OTHER_CONNECTIONS));
-    transfer_time(bytes + others / 2)
 }

@@ -21,7 +21,7 @@ use crate::background::runtime::BackgroundRuntime;
 use crate::sync::Mutex;
 
 /// Small transfers share a connection with lock requests, so their budget follows the link's speed.
-/// Even at its minimum, two transfers that are stuck leave room for tiny ones.
+/// Even at its minimum, it has room beside a transfer that is stuck.
 const MIN_SMALL_BUDGET: usize = 64 * 1024;
 const MAX_SMALL_BUDGET: usize = 256 * 1024;
 /// A larger transfer takes the whole budget.
@@ -102,7 +102,7 @@ impl Transfers {
     /// Poll this on the background thread: a caller that is not polled would keep its room from
     /// the others. Cancel safe.
     pub(crate) async fn turn(&self, transfer: Transfer, runtime: &Arc<BackgroundRuntime>) -> BackendResult<Turn> {
-        let budget = self.budget_for(&transfer);
+        let budget = self.budget_for(&transfer, runtime);
         let first_in_line = budget.line.try_lock().ok();
         let (_first_in_line, has_waited) = match first_in_line.filter(|_| budget.has_room(&transfer, runtime)) {
             Some(first_in_line) => (first_in_line, false),
@@ -127,7 +127,7 @@ impl Transfers {
         })
     }
 
-    fn budget_for(&self, transfer: &Transfer) -> Arc<Budget> {
+    fn budget_for(&self, transfer: &Transfer, runtime: &BackgroundRuntime) -> Arc<Budget> {
         let content = match &transfer.content {
             Content::NewJobs | Content::StoredJobs => Content::StoredJobs,
             result @ Content::Result { .. } => result.clone(),
@@ -141,7 +141,12 @@ impl Transfers {
         } else {
             Window::new(MIN_SMALL_BUDGET, MAX_SMALL_BUDGET)
         };
-        let new_budget = || Arc::new(Budget::new(window));
+        let new_budget = || {
+            if let Content::Result { node: Some(_) } = transfer.content {
+                runtime.transfer_watch.add_cluster_connection();
+            }
+            Arc::new(Budget::new(window))
+        };
         Arc::clone(self.budgets.lock().entry(name).or_insert_with(new_budget))
     }
 }

@@ -8,7 +8,7 @@ use super::refused_result::store_or_record_refusal;
 use super::state::LeaseInner;
 use crate::backend::result_record::NewResult;
 use crate::backend::transfer::{is_large, transfer_time};
-use crate::backend::{BackendResult, REPLY_TIMEOUT, ResultBackend, StoreResult, retry_transient};
+use crate::backend::{Away, BackendResult, REPLY_TIMEOUT, ResultBackend, StoreResult, retry_transient};
 use crate::background::runtime::{BackgroundRuntime, Deadline, Elapsed};
 use crate::context::transfers::{Content, Transfer};
 use crate::context::warnings::Warning;
@@ -20,8 +20,8 @@ pub(super) enum Afterwards {
     KeepLock,
 }
 
-/// Caches the result. Gives up once the server has answered no transfer for one ttl, and then
-/// returns false.
+/// Caches the result. Gives up once the server has answered no transfer for one ttl, or two
+/// for a large result, and then returns false.
 pub(super) async fn store_result(
     lease: &LeaseInner,
     result: &NewResult,
@@ -32,23 +32,14 @@ pub(super) async fn store_result(
     let Some(results) = &context.capabilities.results else {
         return false;
     };
-    let transfer = Transfer {
-        bytes: result.record.len(),
-        content: Content::Result {
-            node: context.backend.node_of(lease.claim.name()),
-        },
-        patience: lease.options.ttl,
-        since: background.clock.now(),
-    };
-    let stored = match context.transfers.turn(transfer, background).await {
-        Ok(turn) => {
-            let deadline = Deadline::after(background, turn.timeout);
-            let stored = write(lease, &**results, result, afterwards, &deadline).await;
-            turn.end(&stored);
-            stored
-        }
-        Err(failure) => Err(failure),
-    };
+    let in_turn = || write_in_turn(lease, &**results, result, afterwards, background);
+    let mut stored = in_turn().await;
+    // It can take longer than a ttl to tell a dead connection from a slow upload. If renewals have
+    // kept the lease meanwhile, the server is there, and a new connection will reach it.
+    let was_silent = stored.as_ref().is_err_and(|failure| failure.away == Away::Silent);
+    if was_silent && is_large(result.record.len()) && lease.deadline() > background.clock.now() {
+        stored = in_turn().await;
+    }
     match &stored {
         Ok(true) => {}
         Ok(false) => {
@@ -59,6 +50,30 @@ pub(super) async fn store_result(
         Err(failure) => lease.report_not_cached(&failure.reason),
     }
     stored.is_ok()
+}
+
+/// Returns false if another result was cached first.
+async fn write_in_turn(
+    lease: &LeaseInner,
+    results: &dyn ResultBackend,
+    result: &NewResult,
+    afterwards: Afterwards,
+    background: &Arc<BackgroundRuntime>,
+) -> BackendResult<bool> {
+    let context = &lease.context;
+    let transfer = Transfer {
+        bytes: result.record.len(),
+        content: Content::Result {
+            node: context.backend.node_of(lease.claim.name()),
+        },
+        patience: lease.options.ttl,
+        since: background.clock.now(),
+    };
+    let turn = context.transfers.turn(transfer, background).await?;
+    let deadline = Deadline::after(background, turn.timeout);
+    let stored = write(lease, results, result, afterwards, &deadline).await;
+    turn.end(&stored);
+    stored
 }
 
 /// Retries until the deadline. Returns false if another result was cached first.

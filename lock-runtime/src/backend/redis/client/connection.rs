@@ -17,12 +17,13 @@ use super::multiplexer::Multiplexer;
 use super::posted::Sent;
 use super::replication::confirmation::{Confirmation, Replicas};
 use super::script::{ScriptCall, SentScripts};
-use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, excused_bytes, is_large, shared_transfer_time};
+use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, excused_bytes, is_large, transfer_time};
 use crate::backend::written::Written;
 use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, REPLY_GRACE, admit};
 use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, MAX_ROUND_TRIP, MIN_STALL_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
+use crate::background::transfer_watch::{Mark, TransferWatch};
 
 /// Limits the acquires in flight, so that renewals and releases never queue behind more than this
 /// many requests.
@@ -387,20 +388,20 @@ impl Connection {
         // up without marking the connection as stalled.
         let runtime = deadline.runtime();
         let clock = runtime.clock;
-        if clock.now().since(sent) < MIN_STALL_TIMEOUT && self.excused_silence(0).is_zero() {
+        let watch = &runtime.transfer_watch;
+        let mut traffic_since = watch.mark();
+        if clock.now().since(sent) < MIN_STALL_TIMEOUT && self.excused_silence(watch, traffic_since).is_zero() {
             return Away::Silent;
         }
         let mut deadline = deadline.clone();
         let mut silent_since = sent;
-        let watch = &runtime.transfer_watch;
-        let mut traffic_since = watch.mark();
         loop {
             let now = clock.now();
             let before = std::mem::replace(&mut progress, self.progress());
             if progress != before {
                 silent_since = now;
                 traffic_since = watch.mark();
-            } else if now.since(silent_since) >= self.excused_silence(watch.bytes_since(traffic_since))
+            } else if now.since(silent_since) >= self.excused_silence(watch, traffic_since)
                 && !state.is_stalled.swap(true, Ordering::AcqRel)
                 && let Some(connections) = state.connections.upgrade()
             {
@@ -409,10 +410,10 @@ impl Connection {
             let excused = if self.has_large_transfer() && progress - before >= DOWNLOAD_STEP {
                 TRANSFER_GRACE
             } else {
-                self.time_for_upload(now.since(silent_since), watch.bytes_since(traffic_since))
+                self.time_for_upload(now.since(silent_since), watch, traffic_since)
             };
             if !excused.is_zero() {
-                watch.excuse_until(Some(now.plus(excused)));
+                watch.excuse_at_least_until(now.plus(excused));
                 deadline = Deadline::after(runtime, deadline.left().max(excused));
             }
             let next_check = deadline.within(state.latency.stall_timeout(deadline.left()));
@@ -422,19 +423,19 @@ impl Connection {
         }
     }
 
-    /// Returns for how long a healthy server may be silent, beyond its usual latency. `traffic` is
-    /// the bytes of the manager's transfers during that silence.
-    fn excused_silence(&self, traffic: usize) -> Duration {
-        self.silence_of_wait() + shared_transfer_time(self.greeted_upload(), traffic)
+    /// Returns for how long a healthy server may be silent, beyond its usual latency. `since` is
+    /// the start of that silence.
+    fn excused_silence(&self, watch: &TransferWatch, since: Mark) -> Duration {
+        self.silence_of_wait() + transfer_time(watch.with_traffic(self.greeted_upload(), since))
     }
 
     /// Returns how much longer requests wait for an upload after `silence`, before they ask again.
-    fn time_for_upload(&self, silence: Duration, traffic: usize) -> Duration {
+    fn time_for_upload(&self, silence: Duration, watch: &TransferWatch, since: Mark) -> Duration {
         let bytes = self.greeted_upload();
         if !is_large(bytes) {
             return Duration::ZERO;
         }
-        let needed = shared_transfer_time(excused_bytes(bytes), traffic) + REPLY_GRACE;
+        let needed = transfer_time(watch.with_traffic(excused_bytes(bytes), since)) + REPLY_GRACE;
         needed.saturating_sub(silence).min(TRANSFER_GRACE)
     }
 
