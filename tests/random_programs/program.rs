@@ -160,11 +160,7 @@ impl Program {
             functions.extend(std::iter::repeat_n(rng.choice(reentrant).unwrap(), rng.usize(0..=3)));
         }
         if network != Network::Reliable {
-            let optional: Vec<_> = FUNCTIONS
-                .iter()
-                .filter(|function| function.has("on_unavailable"))
-                .collect();
-            functions.extend(std::iter::repeat_n(rng.choice(optional).unwrap(), rng.usize(1..=3)));
+            functions.extend(std::iter::repeat_n(optional_function(&mut rng), rng.usize(1..=3)));
         }
         let mut generator = Generator {
             functions,
@@ -199,7 +195,10 @@ impl Program {
             steps.retain(|step| !matches!(step.action, Action::Shutdown { .. }));
         }
         if network != Network::Reliable {
-            steps.push(generator.network_fault(network));
+            let fault = generator.network_fault(network);
+            // Most of the other calls have their locks by then.
+            steps.push(generator.optional_call(fault.at + ms(50)));
+            steps.push(fault);
         }
         if rng.u8(..12) == 0 {
             steps.push(Step {
@@ -331,7 +330,7 @@ impl Generator {
             _ if network == Network::LosesNode => NetworkFault::Outage(ms(7_000)),
             0 => NetworkFault::DeadConnections,
             1 => NetworkFault::Pauses,
-            _ => NetworkFault::Outage(ms(rng.choice([100, 1_000, 2_500]).unwrap())),
+            _ => NetworkFault::Outage(ms(rng.choice([100, 1_000, 2_500, 4_000]).unwrap())),
         };
         let action = if network == Network::FailsOnce && rng.u8(..4) == 0 {
             let strains = [Strain::SlowLink, Strain::Starved, Strain::StarvedWithFrozenServer];
@@ -341,6 +340,20 @@ impl Generator {
         };
         Step { at, replica: 0, action }
     }
+
+    /// A call of the first replica that may go on without a lock.
+    fn optional_call(&mut self, at: Duration) -> Step {
+        let function = optional_function(&mut self.rng);
+        let key = *self.rng.choice(&self.keys).unwrap();
+        let keys = [key, self.key_other_than(key)];
+        let action = Action::Call(self.node(0, function, keys));
+        Step { at, replica: 0, action }
+    }
+}
+
+fn optional_function(rng: &mut Rng) -> &'static Function {
+    let optional = Vec::from_iter(FUNCTIONS.iter().filter(|function| function.has("on_unavailable")));
+    rng.choice(optional).unwrap()
 }
 
 impl fmt::Display for Program {
