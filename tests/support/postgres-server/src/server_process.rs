@@ -188,7 +188,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String, String> {
 
 pub(crate) fn find_program(name: &str) -> PathBuf {
     let found = installed(name).next();
-    found.unwrap_or_else(|| panic!("{name} is not installed: `cargo xtask test` installs it"))
+    found.unwrap_or_else(|| panic!("{name} is not installed: `cargo xtask ci` installs it"))
 }
 
 /// Returns each installed program with this name, the preferred one first.
