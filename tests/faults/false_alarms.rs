@@ -1,7 +1,10 @@
 //! What is no outage, and so lets no call with `on_unavailable = "run"` go on without its lock.
 
 use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Wake};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -150,6 +153,34 @@ async fn dead_connection_is_no_outage(backend: Backend) {
         fault(&proxy);
         assert!(optional(&locks, &["held"]).await.unwrap_err().is_conflict());
     }
+}
+
+/// The grant is read after its deadline, and before the server's word that it has no replica.
+#[tokio::test]
+async fn pause_fails_no_call_for_replica_that_does_not_exist() {
+    #[derive(Default)]
+    struct PausesBackgroundThread(AtomicBool);
+
+    impl Wake for PausesBackgroundThread {
+        fn wake(self: Arc<Self>) {
+            if !self.0.swap(true, Ordering::Relaxed) {
+                tokio::spawn(async { std::thread::sleep(ms(1_500)) });
+            }
+        }
+    }
+
+    let server = RedisServer::start();
+    let proxy = Proxy::to(&server);
+    let locks = impatient(&proxy.url()).connect().await.unwrap();
+    assert!(optional(&locks, &["warm-up"]).await.unwrap());
+    // After a second, a request asks for replicas again.
+    tokio::time::sleep(ms(1_100)).await;
+    proxy.delay(ms(200));
+    let waker = Arc::new(PausesBackgroundThread::default()).into();
+    let mut pauses = pin!(locks.inspect("any"));
+    assert!(pauses.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    tokio::time::sleep(ms(400)).await;
+    assert!(optional(&locks, &["a"]).await.unwrap());
 }
 
 #[on_each_server]

@@ -10,7 +10,7 @@ use super::waits::{LONGEST_SILENCE, Wait, Waits};
 use crate::backend::redis::client::batch::Operation;
 use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::client::endpoint::Endpoint;
-use crate::backend::redis::client::error::{code, redis_error};
+use crate::backend::redis::client::error::{code, no_reply, redis_error};
 use crate::backend::redis::client::multiplexer::Multiplexer;
 use crate::backend::redis::client::posted::Sent;
 use crate::backend::redis::client::reply;
@@ -271,12 +271,7 @@ impl<'a> Confirmation<'a> {
                 return Ok(());
             }
             if is_outdated || self.deadline.left().is_zero() {
-                // The master has replied, so this is no outage.
-                return Err(BackendError::unknown(
-                    Away::No,
-                    "no Redis replica confirmed the request in time, so a failover could lose it; try again, and \
-                     check the replicas unless a failover is in progress",
-                ));
+                return Err(unconfirmed(state.phase));
             }
             let is_urgent = match state.phase {
                 Phase::Absent { .. } => true,
@@ -307,6 +302,22 @@ impl<'a> Confirmation<'a> {
 
     fn now(&self) -> BootInstant {
         self.deadline.runtime().clock.now()
+    }
+}
+
+/// The master has replied, so this is no outage.
+fn unconfirmed(phase: Phase) -> BackendError {
+    match phase {
+        // Only the check is missing, which is a request like any other.
+        Phase::Absent { .. } => BackendError {
+            away: Away::Slow,
+            ..no_reply("waiting for a reply from", Applied::Unknown)
+        },
+        Phase::Confirming | Phase::Stalled { .. } => BackendError::unknown(
+            Away::No,
+            "no Redis replica confirmed the request in time, so a failover could lose it; try again, and check the \
+             replicas unless a failover is in progress",
+        ),
     }
 }
 
