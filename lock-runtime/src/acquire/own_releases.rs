@@ -4,6 +4,9 @@
 //! would give up asks again until the release has arrived. The same goes for the lock of a dropped
 //! body, whose release is planned for a little later.
 
+use std::time::Duration;
+
+use super::grant::Timing;
 use crate::backend::Refusal;
 use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, token_of};
@@ -20,14 +23,14 @@ pub(super) struct OwnReleases {
     in_flight: Option<ReleaseId>,
     /// Until when a dropped body keeps one of the call's locks.
     pub(super) kept_until: Option<BootInstant>,
-    /// The last claim that has refused the call after it was released.
+    /// The claim that has refused the call's last request, although it was released.
     abandoned: Option<AbandonedClaim>,
 }
 
 /// A claim that a cancelled or failed request has left. The backend retries its release.
 struct AbandonedClaim {
     token: String,
-    /// When it first refused the call.
+    /// When the first request was sent that it has refused.
     since: BootInstant,
 }
 
@@ -53,29 +56,34 @@ impl OwnReleases {
         self.in_flight = self.in_flight.filter(|id| leases.releases.has_up_to(*id, keys));
     }
 
-    /// Returns true if the last abandoned claim appeared after `time`, so its release is not late
-    /// yet.
-    pub(super) fn is_newer_than(&self, time: BootInstant) -> bool {
-        self.abandoned.as_ref().is_some_and(|claim| claim.since > time)
+    /// If the last refusal has named an abandoned claim, returns for how long that has been in the
+    /// call's way by `now`.
+    pub(super) fn blocked_for(&self, now: BootInstant) -> Option<Duration> {
+        self.abandoned.as_ref().map(|claim| now.since(claim.since))
     }
 
-    pub(super) fn may_explain(&mut self, refusal: &Refusal, leases: &ActiveLeases) -> bool {
+    /// Also hurries the releases that the refusal names.
+    pub(super) fn may_explain(&mut self, refusal: &Refusal, timing: Timing, leases: &ActiveLeases) -> bool {
         let releases = &leases.context.capabilities.releases;
         let is_released = |holder: &StoredLock| releases.is_released(holder.value.as_bytes());
         if let Some(first) = refusal.holders.first()
             && refusal.holders.iter().all(is_released)
         {
-            self.record_abandoned(token_of(&first.value), leases.background.clock.now());
+            for holder in &refusal.holders {
+                releases.hurry(holder.value.as_bytes());
+            }
+            self.record_abandoned(token_of(&first.value), timing.sent);
             return true;
         }
+        self.abandoned = None;
         self.in_flight.is_some()
     }
 
-    fn record_abandoned(&mut self, token: &str, now: BootInstant) {
+    fn record_abandoned(&mut self, token: &str, since: BootInstant) {
         if self.abandoned.as_ref().is_none_or(|last| last.token != token) {
             self.abandoned = Some(AbandonedClaim {
                 token: token.to_owned(),
-                since: now,
+                since,
             });
         }
     }

@@ -472,6 +472,28 @@ async fn refused_call_asks_again_until_own_release_has_ended() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn own_abandoned_claim_is_no_conflict_unless_new_ones_keep_coming() {
+    for options in [CallOptions::fail(), CallOptions::skip(), waiting(ms(5))] {
+        for claims in [1, 100] {
+            let tokens = (0..100).map(|request| uuid::Uuid::from_u128(request % claims));
+            let refusal = |token| {
+                let value = format!("{token} owner");
+                Acquired::refused(StoredLock {
+                    value,
+                    ..StoredLock::unknown(None)
+                })
+            };
+            let refusals = tokens.clone().map(|token| (ms(40), Ok(refusal(token))));
+            let (_backend, manager) = MockBackend::default().acquires(refusals).manager();
+            let releases = &active_leases(&manager).context.capabilities.releases;
+            tokens.for_each(|token| releases.record_released(token));
+            let error = acquire(&manager, &options).await.err().unwrap();
+            assert_eq!((error.is_unavailable(), error.is_conflict()), (claims == 1, claims > 1));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn split_vote_during_own_release_is_retried() {
     for options in [CallOptions::skip(), waiting(ms(5))] {
         let split = failed(BackendErrorKind::Split, Applied::No);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::release_retries::{LateRequest, ReleaseRetries, SendRelease};
+use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, Target};
 use super::{AcquireRequest, Acquired, AfterRelease, Applied, BackendFuture, BackendResult, Claim, Release, Released};
 
 pub(super) trait Server: Clone + Send + Sync + 'static {
@@ -84,7 +84,9 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 Some(release) => LateRequest::Before(release(part)),
                 None => LateRequest::Possible,
             };
-            self.server.releases().give_up(ttl, late, sender(self.server, part));
+            self.server
+                .releases()
+                .give_up(Target::of(part, ttl), late, sender(self.server, part));
         }
     }
 }
@@ -119,7 +121,8 @@ pub(super) async fn release<S: Server>(
         }
     };
     let released = releases.release_now(release.after, send).await;
-    released.map_err(|(error, after)| releases.release_later(error, after, ttl, sender(server, claim)))
+    let target = Target::of(claim, ttl);
+    released.map_err(|(error, after)| releases.release_later(error, after, target, sender(server, claim)))
 }
 
 fn sender<S: Server>(server: &S, claim: &Claim) -> impl SendRelease + use<S> {

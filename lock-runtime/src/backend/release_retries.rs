@@ -1,18 +1,20 @@
 //! Retries releases in the background until a server confirms them.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::iter::{once, repeat};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use futures_util::future::select;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
 use super::{
-    AfterRelease, Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT, Released,
-    runtime_ended,
+    AfterRelease, Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, Claim, REPLY_TIMEOUT,
+    Released, runtime_ended,
 };
 use crate::background::backoff::doubling_delays;
 use crate::background::clock::BootInstant;
@@ -50,6 +52,28 @@ struct RetriesShared {
     last_call: CancellationToken,
     released_tokens: Mutex<VecDeque<Uuid>>,
     retry_permits: RetryPermits,
+    /// For each owner token, wakes the releases that wait for their next retry.
+    pauses: Mutex<HashMap<Uuid, Arc<Notify>>>,
+}
+
+/// The lock that a release is retried for.
+#[derive(Clone, Copy)]
+pub(super) struct Target {
+    ttl: Duration,
+    /// `Some` if [`ReleaseRetries::hurry`] concerns the release.
+    token: Option<Uuid>,
+}
+
+impl Target {
+    pub(super) fn of(claim: &Claim, ttl: Duration) -> Self {
+        let token = Some(claim.value.token);
+        Self { ttl, token }
+    }
+
+    /// For a lock whose owner token no refusal names.
+    pub(super) const fn anonymous(ttl: Duration) -> Self {
+        Self { ttl, token: None }
+    }
 }
 
 struct RetryPermits(Semaphore);
@@ -102,15 +126,15 @@ impl ReleaseRetries {
     }
 
     /// Releases a lock and returns the server's reply. If that fails, returns the error and retries
-    /// in the background until `ttl` has elapsed.
+    /// in the background until the lock's ttl has elapsed.
     pub(super) async fn release(
         &self,
         after: AfterRelease,
-        ttl: Duration,
+        target: Target,
         send: impl SendRelease,
     ) -> BackendResult<Released> {
         let released = self.release_now(after, &send).await;
-        released.map_err(|(failure, after)| self.release_later(failure, after, ttl, send))
+        released.map_err(|(failure, after)| self.release_later(failure, after, target, send))
     }
 
     /// Retries a failed release in the background. Returns `failure` unchanged.
@@ -118,11 +142,11 @@ impl ReleaseRetries {
         &self,
         failure: BackendError,
         after: AfterRelease,
-        ttl: Duration,
+        target: Target,
         send: impl SendRelease,
     ) -> BackendError {
         if let Some(runtime) = self.0.runtime.get() {
-            self.repeat(&runtime, Try::Retry, after, ttl, Duration::ZERO, send);
+            self.repeat(&runtime, Try::Retry, after, target, Duration::ZERO, send);
         }
         failure
     }
@@ -163,14 +187,14 @@ impl ReleaseRetries {
 
     /// Releases, in the background, a claim whose acquire was cancelled or failed but may have
     /// taken the lock.
-    pub(super) fn give_up(&self, ttl: Duration, late: LateRequest, send: impl SendRelease) {
+    pub(super) fn give_up(&self, target: Target, late: LateRequest, send: impl SendRelease) {
         let Some(runtime) = self.0.runtime.get() else {
             return;
         };
         let retries = self.clone();
         let background = Arc::clone(&runtime);
         let repeat = move |next, resend_for| {
-            retries.repeat(&background, next, AfterRelease::Nothing, ttl, resend_for, send);
+            retries.repeat(&background, next, AfterRelease::Nothing, target, resend_for, send);
         };
         let first = match late {
             LateRequest::None => return repeat(Try::First, Duration::ZERO),
@@ -187,20 +211,20 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    /// Retries a release in the background until the server replies or `ttl` elapses.
+    /// Retries a release in the background until the server replies or the lock's ttl elapses.
     ///
     /// Pass a non-zero `resend_for` if a delayed acquire may still take the lock after the release.
     /// This has two effects:
     ///
     /// - After the first reply, the release is resent for up to `resend_for`.
-    /// - Before the first reply, each timeout can extend the retries beyond `ttl`, because a
+    /// - Before the first reply, each timeout can extend the retries beyond the ttl, because a
     ///   hanging server may still run the acquire when it resumes.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
         first: Try,
         after: AfterRelease,
-        ttl: Duration,
+        target: Target,
         resend_for: Duration,
         send: impl SendRelease,
     ) {
@@ -216,7 +240,7 @@ impl ReleaseRetries {
         let task = async move {
             let clock = background.clock;
             let last_call = &retries.0.last_call;
-            let mut plan = Plan::new(clock.now(), ttl, resend_for);
+            let mut plan = Plan::new(clock.now(), target.ttl, resend_for);
             let tries = once(first).chain(repeat(Try::Retry));
             for (kind, delay) in tries.zip(doubling_delays()) {
                 let permit = match kind {
@@ -235,10 +259,34 @@ impl ReleaseRetries {
                 if is_last || now >= plan.deadline {
                     return;
                 }
-                last_call.run_until_cancelled(clock.sleep_until(now.plus(delay))).await;
+                let delay = last_call.run_until_cancelled(clock.sleep_until(now.plus(delay)));
+                retries.pause(target, delay).await;
             }
         };
         runtime.spawn(self.0.tasks.track_future(task));
+    }
+
+    /// Waits for `delay`, or until the release is hurried.
+    async fn pause(&self, target: Target, delay: impl Future) {
+        let Some(token) = target.token else {
+            return drop(delay.await);
+        };
+        let hurried = Arc::clone(self.0.pauses.lock().entry(token).or_default()).notified_owned();
+        drop(select(pin!(hurried), pin!(delay)).await);
+        let mut pauses = self.0.pauses.lock();
+        // The claim may have further locks, or further servers.
+        if pauses.get(&token).is_some_and(|pause| Arc::strong_count(pause) == 1) {
+            pauses.remove(&token);
+        }
+    }
+
+    /// Retries the release of `holder` now. The server has just named it in a refusal, so it is
+    /// back, and a call waits for that release.
+    pub(crate) fn hurry(&self, holder: &[u8]) {
+        let pause = owner_token(holder).and_then(|token| self.0.pauses.lock().remove(&token));
+        if let Some(pause) = pause {
+            pause.notify_waiters();
+        }
     }
 
     /// Returns the tracker of everything that a shutdown waits for.
@@ -261,8 +309,7 @@ impl ReleaseRetries {
     /// releasing. `holder` is the lock's value on the server: the owner token, a space, and the
     /// owner label.
     pub(crate) fn is_released(&self, holder: &[u8]) -> bool {
-        let token = holder.split(|byte| *byte == b' ').next().unwrap_or_default();
-        Uuid::try_parse_ascii(token).is_ok_and(|token| self.0.released_tokens.lock().contains(&token))
+        owner_token(holder).is_some_and(|token| self.0.released_tokens.lock().contains(&token))
     }
 
     /// Cuts the retries short, because a shutdown is about to end: each release is sent one last
@@ -270,6 +317,10 @@ impl ReleaseRetries {
     pub(crate) fn last_call(&self) {
         self.0.last_call.cancel();
     }
+}
+
+fn owner_token(holder: &[u8]) -> Option<Uuid> {
+    Uuid::try_parse_ascii(holder.split(|byte| *byte == b' ').next()?).ok()
 }
 
 /// For how long a release is repeated.
@@ -342,7 +393,7 @@ mod tests {
     use super::*;
     use crate::background::runtime::Deadline;
 
-    const TTL: Duration = Duration::from_secs(60);
+    const TARGET: Target = Target::anonymous(Duration::from_secs(60));
     /// A time after which all background tasks have ended.
     const LONG: Duration = Duration::from_secs(100);
 
@@ -421,7 +472,8 @@ mod tests {
         ] {
             let (_runtime, retries) = retries();
             let (sent, send) = server(replies);
-            let reply = retries.release(AfterRelease::Nothing, ms(5_000), send).await;
+            let target = Target::anonymous(ms(5_000));
+            let reply = retries.release(AfterRelease::Nothing, target, send).await;
             assert_eq!(reply.is_ok(), is_ok, "{reply:?}");
             finish(&retries).await;
             assert_eq!(times(&sent), expected);
@@ -433,9 +485,9 @@ mod tests {
         let (runtime, retries) = retries();
         runtime.stop();
         let (sent, send) = server([(0, Err(Applied::No)), (0, Err(Applied::No))]);
-        retries.release(AfterRelease::Nothing, TTL, send).await.unwrap_err();
+        retries.release(AfterRelease::Nothing, TARGET, send).await.unwrap_err();
         assert_eq!(times(&sent), [0]);
-        assert_eq!(Deadline::after(&runtime, TTL).left(), Duration::ZERO);
+        assert_eq!(Deadline::after(&runtime, LONG).left(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
@@ -444,7 +496,7 @@ mod tests {
             for (lost, expected) in [(Applied::Unknown, Released::Unconfirmed), (Applied::No, found)] {
                 let (_runtime, retries) = retries();
                 let (_, send) = server([(5, Err(lost)), (0, Ok(found))]);
-                let reply = retries.release(AfterRelease::Nothing, TTL, send).await;
+                let reply = retries.release(AfterRelease::Nothing, TARGET, send).await;
                 assert_eq!(reply.unwrap(), expected);
             }
         }
@@ -455,7 +507,7 @@ mod tests {
         let (_runtime, retries) = retries();
         let (sent, send) = server([(490, Err(Applied::No)), (0, Ok(Released::Done))]);
         retries
-            .release(AfterRelease::TakenFor(ms(2_000)), TTL, send)
+            .release(AfterRelease::TakenFor(ms(2_000)), TARGET, send)
             .await
             .unwrap();
         let left = [ms(2_000), ms(1_500)].map(AfterRelease::TakenFor);
@@ -473,7 +525,7 @@ mod tests {
         ] {
             let (_runtime, retries) = retries();
             let (sent, send) = server((0..40).map(|_| (0, Ok(Released::Missing))));
-            retries.give_up(TTL, late, send);
+            retries.give_up(TARGET, late, send);
             sleep(LONG).await;
             assert_eq!(times(&sent).last().copied(), last);
         }
@@ -489,7 +541,7 @@ mod tests {
             let (_runtime, retries) = retries();
             let replies = std::iter::repeat_n(failure, failures).chain([(0, Ok(Released::Done)); 20]);
             let (sent, send) = server(replies);
-            retries.give_up(TTL, LateRequest::Possible, send);
+            retries.give_up(TARGET, LateRequest::Possible, send);
             sleep(MAX_HANG * 2).await;
             let last = times(&sent).last().unwrap() / 1_000;
             assert!(last_second.contains(&last), "{last} is not in {last_second:?}");
@@ -500,7 +552,7 @@ mod tests {
     async fn shutdown_sends_each_pending_release_once_more() {
         let (_runtime, retries) = retries();
         let (sent, send) = server((0..40).map(|_| (0, Ok(Released::Missing))));
-        retries.give_up(TTL, LateRequest::Possible, send);
+        retries.give_up(TARGET, LateRequest::Possible, send);
         let finished = finish(&retries);
         tokio::pin!(finished);
         assert!(tokio::time::timeout(ms(2_000), &mut finished).await.is_err());
@@ -510,11 +562,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn hurry_retries_the_releases_of_one_claim() {
+        let (_runtime, retries) = retries();
+        let give_up = |token| {
+            let (sent, send) = server([(0, Err(Applied::No)); 5].into_iter().chain([(0, Ok(Released::Done))]));
+            let token = Some(Uuid::from_u128(token));
+            retries.give_up(Target { token, ..TARGET }, LateRequest::None, send);
+            sent
+        };
+        let releases = [1, 1, 2].map(give_up);
+        sleep(ms(800)).await;
+        retries.hurry(format!("{} owner", Uuid::from_u128(1)).as_bytes());
+        finish(&retries).await;
+        assert_eq!(releases.map(|sent| times(&sent)[5]), [800, 800, 1_550]);
+        assert!(retries.0.pauses.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn concurrency_limit_applies_only_to_retried_releases() {
         let (_runtime, retries) = retries();
         let give_up = |_| {
             let (sent, send) = server([(0, Err(Applied::No))]);
-            retries.give_up(TTL, LateRequest::None, send);
+            retries.give_up(TARGET, LateRequest::None, send);
             sent
         };
         let requests = |all: &[Sent]| all.iter().map(|sent| times(sent).len()).sum::<usize>();

@@ -183,14 +183,27 @@ impl AcquireCall<'_> {
         holder: StoredLock,
         timing: Timing,
     ) -> Result<State, LockError> {
-        if !self.own_releases.may_explain(refusal, &self.acquirer.active_leases) {
+        if !self
+            .own_releases
+            .may_explain(refusal, timing, &self.acquirer.active_leases)
+        {
             return Err(self.conflict(Some(holder)));
         }
         let reason = "the server has not confirmed this process's earlier release of the lock; try again shortly";
-        let is_new = self.own_releases.is_newer_than(timing.sent.minus(self.reply_grace()));
-        match self.limits.after_own_release(timing, self.reply_grace()) {
+        let grace = self.reply_grace();
+        let next = match (
+            self.limits.after_own_release(timing, grace),
+            self.own_releases.blocked_for(timing.replied),
+        ) {
+            (retry @ AfterFailure::RetryAt(_), _) => retry,
+            // Nobody holds the lock, so a conflict would let a `"skip"` call pass for done.
+            (_, Some(time)) if time >= grace => AfterFailure::ReturnFailure,
+            // Other calls of this manager keep coming and going.
+            (_, Some(_)) => AfterFailure::ReturnConflict,
+            (end, None) => end,
+        };
+        match next {
             AfterFailure::ReturnConflict => Err(self.conflict(Some(holder))),
-            AfterFailure::ReturnFailure if is_new => Err(self.conflict(Some(holder))),
             next => self.retry_or_return(next, BackendError::transient(Away::No, reason)),
         }
     }

@@ -12,7 +12,7 @@ use super::client::{no_reply, panicked};
 use super::key_state::KeyState;
 use super::release::Release;
 use super::values::value_key;
-use crate::backend::release_retries::LateRequest;
+use crate::backend::release_retries::{LateRequest, Target};
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released, StoredLock, deadline,
 };
@@ -106,7 +106,7 @@ impl Acquire {
             // A failed release is retried in the background.
             let releases = &self.shared.releases;
             let send = self.begin_release().sender();
-            drop(releases.release(AfterRelease::Nothing, self.request.ttl, send).await);
+            drop(releases.release(AfterRelease::Nothing, self.target(), send).await);
             return Ok(Acquired::Cached(result?));
         }
         key.turn.lock().record_grant(requested);
@@ -148,6 +148,10 @@ impl Acquire {
 
     fn begin_release(&self) -> Arc<Release> {
         Release::begin(&self.shared, Arc::clone(&self.key), Arc::clone(&self.token))
+    }
+
+    fn target(&self) -> Target {
+        Target::anonymous(self.request.ttl)
     }
 
     /// Returns true if, given `reply`, this acquire may hold the lock or may still get it.
@@ -199,7 +203,7 @@ impl Drop for CleanupGuard<'_> {
         acquire
             .shared
             .releases
-            .give_up(acquire.request.ttl, late, release.sender());
+            .give_up(acquire.target(), late, release.sender());
     }
 }
 
@@ -232,6 +236,6 @@ async fn release_late_grant(task: Task, acquire: Arc<Acquire>) {
         acquire
             .shared
             .releases
-            .give_up(acquire.request.ttl, LateRequest::None, send);
+            .give_up(acquire.target(), LateRequest::None, send);
     }
 }

@@ -28,7 +28,7 @@ use self::key_state::{KeyState, KeyStates};
 use self::release::Release;
 use self::thread::StoreThread;
 use super::net::settings::BackendSettings;
-use super::release_retries::ReleaseRetries;
+use super::release_retries::{ReleaseRetries, Target};
 use super::wake_subscribers::Notifier;
 use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
@@ -162,7 +162,11 @@ impl Backend for LockStoreBackend {
 
     fn release<'a>(&'a self, claim: &'a Claim, request: super::Release, ttl: Duration) -> BackendFuture<'a, Released> {
         let release = Release::begin(&self.0, self.0.keys.get(claim.name()), claim.value.text().into());
-        Box::pin(self.0.releases.release(request.after, ttl, release.sender()))
+        Box::pin(
+            self.0
+                .releases
+                .release(request.after, Target::anonymous(ttl), release.sender()),
+        )
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {

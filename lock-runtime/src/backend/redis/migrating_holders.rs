@@ -15,7 +15,7 @@ use super::key_names::KeyNames;
 use super::release::{Wake, release_script, remaining_ms};
 use super::scripts::{EXTEND_SHARED, SET_HOLDER_EXPIRY};
 use super::{RedisBackend, millis, reply};
-use crate::backend::release_retries::LateRequest;
+use crate::backend::release_retries::{LateRequest, Target};
 use crate::backend::{AfterRelease, Away, BackendError, BackendResult, BoxFuture, Claim, Released, Renewed};
 use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
@@ -133,6 +133,8 @@ impl RedisBackend {
                 }
             })
         };
-        self.0.releases.give_up(remaining, LateRequest::None, send);
+        self.0
+            .releases
+            .give_up(Target::anonymous(remaining), LateRequest::None, send);
     }
 }

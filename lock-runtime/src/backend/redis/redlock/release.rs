@@ -10,7 +10,7 @@ use super::server_requests::release_vote_script;
 use super::servers::QuorumServers;
 use super::votes_in_flight::{PendingClaim, VoteRequest};
 use crate::backend::redis::release::Wake;
-use crate::backend::release_retries::{LateRequest, SendRelease};
+use crate::backend::release_retries::{LateRequest, SendRelease, Target};
 use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, Released};
 use crate::background::thread_exit;
 
@@ -57,7 +57,7 @@ impl QuorumServers {
             let release = ServerRelease {
                 server,
                 claim: claim.clone(),
-                ttl,
+                target: Target::of(claim, ttl),
                 pending_claim: pending_claim.clone(),
                 wake,
                 servers: Arc::clone(self),
@@ -69,7 +69,8 @@ impl QuorumServers {
                 if release.is_needless() {
                     return Ok(Released::Missing);
                 }
-                releases.release(after, ttl, Arc::new(release).sender()).await
+                let target = release.target;
+                releases.release(after, target, Arc::new(release).sender()).await
             }
         }))
     }
@@ -78,7 +79,7 @@ impl QuorumServers {
 struct ServerRelease {
     server: usize,
     claim: Claim,
-    ttl: Duration,
+    target: Target,
     /// The state of the claim's vote requests, or `None` if the claim was already released.
     pending_claim: Option<Arc<PendingClaim>>,
     wake: Wake,
@@ -127,7 +128,7 @@ impl ServerRelease {
             (VoteRequest::Lost, Ok(_)) => {
                 pending_claim.set_vote(self.server, VoteRequest::Answered);
                 let releases = &self.servers.releases;
-                releases.give_up(self.ttl, LateRequest::Possible, Arc::clone(&self).sender());
+                releases.give_up(self.target, LateRequest::Possible, Arc::clone(&self).sender());
             }
             _ => {}
         }
