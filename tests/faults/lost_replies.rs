@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager};
+use lock_runtime::LockManager;
 use lock_tests::common::{LONG, ms};
 use lock_tests::{
     Backend, RedisServer, SOON, Server, TIMEOUT, eventually, on_each_server, spawn, until_renewed, within,
@@ -41,34 +41,6 @@ async fn lost_acquire_reply_leaves_no_lock_under_any_policy(backend: Backend) {
     for policy in Policy::ALL {
         lose_acquire_reply(backend, policy).await;
     }
-}
-
-/// The retries of the release have slowed down by the end of the outage. The next one is due later
-/// than the call may wait.
-#[on_each_server]
-#[tokio::test]
-async fn call_after_outage_is_not_refused_by_its_own_lost_grant(backend: Backend) {
-    let (server, proxy, manager) = behind_proxy(backend).await;
-    proxy.swallow_replies(true);
-    let outage = async {
-        eventually("the grant", TIMEOUT, async || server.is_held("lock:job")).await;
-        proxy.refuse(true);
-        proxy.cut();
-        proxy.swallow_replies(false);
-        tokio::time::sleep(ms(1_650)).await;
-    };
-    let (lost, ()) = tokio::join!(manager.lock("job").ttl(LONG).wait(ms(1)).acquire(), outage);
-    assert!(lost.unwrap_err().is_unavailable());
-
-    proxy.refuse(false);
-    eventually("a call gets the lock", TIMEOUT, async || {
-        let result = manager.lock("job").wait(ms(1)).acquire().await;
-        // A busy machine can delay the login.
-        let is_refused = |error: &LockError| error.is_conflict() || error.to_string().contains("earlier release");
-        assert!(!result.as_ref().is_err_and(is_refused), "{result:?}");
-        result.is_ok()
-    })
-    .await;
 }
 
 #[tokio::test]

@@ -25,6 +25,7 @@ mod harness;
 mod late_requests;
 mod latency;
 mod leaders_and_schedules;
+mod leftovers;
 mod long_holds;
 mod lost_replies;
 mod outage;

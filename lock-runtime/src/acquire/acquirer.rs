@@ -68,7 +68,7 @@ impl Acquirer {
             release::give_up(&self.active_leases, claim.clone(), expiry);
         } else if !waiter.claim.is_idle() {
             // The backend releases a cancelled request, but this thread's next call may come first.
-            self.context().capabilities.releases.record_released(claim.value.token);
+            self.context().capabilities.releases.claims().record(claim.value.token);
         }
     }
 

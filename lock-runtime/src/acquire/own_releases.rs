@@ -4,9 +4,6 @@
 //! would give up asks again until the release has arrived. The same goes for the lock of a dropped
 //! body, whose release is planned for a little later.
 
-use std::time::Duration;
-
-use super::grant::Timing;
 use crate::backend::Refusal;
 use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, token_of};
@@ -23,14 +20,16 @@ pub(super) struct OwnReleases {
     in_flight: Option<ReleaseId>,
     /// Until when a dropped body keeps one of the call's locks.
     pub(super) kept_until: Option<BootInstant>,
-    /// The claim that has refused the call's last request, although it was released.
+    /// The last claim that has refused the call after it was released.
     abandoned: Option<AbandonedClaim>,
+    /// True if a claim has refused the call that a failure has left on the server.
+    pub(super) has_met_failure: bool,
 }
 
 /// A claim that a cancelled or failed request has left. The backend retries its release.
 struct AbandonedClaim {
     token: String,
-    /// When the first request was sent that it has refused.
+    /// When it first refused the call.
     since: BootInstant,
 }
 
@@ -40,7 +39,7 @@ impl OwnReleases {
         Self {
             in_flight,
             kept_until,
-            abandoned: None,
+            ..Self::default()
         }
     }
 
@@ -56,35 +55,41 @@ impl OwnReleases {
         self.in_flight = self.in_flight.filter(|id| leases.releases.has_up_to(*id, keys));
     }
 
-    /// If the last refusal has named an abandoned claim, returns for how long that has been in the
-    /// call's way by `now`.
-    pub(super) fn blocked_for(&self, now: BootInstant) -> Option<Duration> {
-        self.abandoned.as_ref().map(|claim| now.since(claim.since))
+    /// Returns true if the last abandoned claim appeared after `time`, so its release is not late
+    /// yet.
+    pub(super) fn is_newer_than(&self, time: BootInstant) -> bool {
+        self.abandoned.as_ref().is_some_and(|claim| claim.since > time)
     }
 
-    /// Also hurries the releases that the refusal names.
-    pub(super) fn may_explain(&mut self, refusal: &Refusal, timing: Timing, leases: &ActiveLeases) -> bool {
-        let releases = &leases.context.capabilities.releases;
-        let is_released = |holder: &StoredLock| releases.is_released(holder.value.as_bytes());
+    /// Retries the failed releases of the claims that a refusal names, because the server is back.
+    pub(super) fn hurry(&mut self, refusal: &Refusal, leases: &ActiveLeases, now: BootInstant) {
+        for holder in &refusal.holders {
+            self.has_met_failure |= leases.context.capabilities.releases.claims().hurry(&holder.value, now);
+        }
+    }
+
+    pub(super) fn may_explain(&mut self, refusal: &Refusal, leases: &ActiveLeases) -> bool {
         if let Some(first) = refusal.holders.first()
-            && refusal.holders.iter().all(is_released)
+            && refusal.holders.iter().all(|holder| is_released(holder, leases))
         {
-            for holder in &refusal.holders {
-                releases.hurry(holder.value.as_bytes());
-            }
-            self.record_abandoned(token_of(&first.value), timing.sent);
+            self.record_abandoned(token_of(&first.value), leases.background.clock.now());
             return true;
         }
-        self.abandoned = None;
         self.in_flight.is_some()
     }
 
-    fn record_abandoned(&mut self, token: &str, since: BootInstant) {
+    fn record_abandoned(&mut self, token: &str, now: BootInstant) {
         if self.abandoned.as_ref().is_none_or(|last| last.token != token) {
             self.abandoned = Some(AbandonedClaim {
                 token: token.to_owned(),
-                since,
+                since: now,
             });
         }
     }
+}
+
+/// Returns true if `holder` is a claim that this manager has given up.
+pub(super) fn is_released(holder: &StoredLock, leases: &ActiveLeases) -> bool {
+    let claims = leases.context.capabilities.releases.claims();
+    claims.contains(&holder.value, leases.background.clock.now())
 }

@@ -472,10 +472,16 @@ async fn refused_call_asks_again_until_own_release_has_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn own_abandoned_claim_is_no_conflict_unless_new_ones_keep_coming() {
-    for options in [CallOptions::fail(), CallOptions::skip(), waiting(ms(5))] {
-        for claims in [1, 100] {
-            let tokens = (0..100).map(|request| uuid::Uuid::from_u128(request % claims));
+async fn claims_that_failures_have_left_are_no_conflict() {
+    for options in [
+        CallOptions::fail(),
+        CallOptions::skip(),
+        waiting(ms(5)),
+        waiting(ms(300)),
+    ] {
+        // Callers that come and go leave no failed release.
+        for (count, has_failed) in [(1, true), (100, true), (100, false)] {
+            let tokens = (0..100).map(|request| uuid::Uuid::from_u128(request % count));
             let refusal = |token| {
                 let value = format!("{token} owner");
                 Acquired::refused(StoredLock {
@@ -485,10 +491,13 @@ async fn own_abandoned_claim_is_no_conflict_unless_new_ones_keep_coming() {
             };
             let refusals = tokens.clone().map(|token| (ms(40), Ok(refusal(token))));
             let (_backend, manager) = MockBackend::default().acquires(refusals).manager();
-            let releases = &active_leases(&manager).context.capabilities.releases;
-            tokens.for_each(|token| releases.record_released(token));
+            let leases = active_leases(&manager);
+            let claims = leases.context.capabilities.releases.claims();
+            let clock = leases.background.clock;
+            let mut retries = Vec::from_iter(tokens.map(|token| claims.begin_retry(token, clock.now(), clock)));
+            retries.retain(|_| has_failed);
             let error = acquire(&manager, &options).await.err().unwrap();
-            assert_eq!((error.is_unavailable(), error.is_conflict()), (claims == 1, claims > 1));
+            assert_eq!((error.is_unavailable(), error.is_conflict()), (has_failed, !has_failed));
         }
     }
 }

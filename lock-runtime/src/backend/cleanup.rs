@@ -78,7 +78,7 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 .request
                 .queue
                 .map_or(Duration::ZERO, |queue| queue.position_ttl + queue.sleep);
-        self.server.releases().record_released(self.claim.value.token);
+        self.server.releases().claims().record(self.claim.value.token);
         for part in self.claim.parts().iter() {
             let late = match &release_behind {
                 Some(release) => LateRequest::Before(release(part)),
@@ -115,7 +115,7 @@ pub(super) async fn release<S: Server>(
             let reply = server.send_release(claim, attempt, timeout).await;
             // The release will be retried later, so the next acquire may reach the server first.
             if reply.is_err() && after == AfterRelease::Nothing {
-                releases.record_released(claim.value.token);
+                releases.claims().record(claim.value.token);
             }
             reply
         }

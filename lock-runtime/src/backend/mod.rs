@@ -26,6 +26,7 @@ mod records;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
 pub(crate) mod release_retries;
+mod released_claims;
 #[cfg(feature = "once")]
 pub(crate) mod result_record;
 #[cfg(feature = "once")]

@@ -1,17 +1,17 @@
 //! Retries releases in the background until a server confirms them.
 
-use std::collections::{HashMap, VecDeque};
 use std::iter::{once, repeat};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
+use super::released_claims::ReleasedClaims;
 use super::{
     AfterRelease, Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, Claim, REPLY_TIMEOUT,
     Released, runtime_ended,
@@ -20,7 +20,6 @@ use crate::background::backoff::doubling_delays;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::background::thread_exit;
-use crate::sync::Mutex;
 
 /// How long a caller waits for the result of its release. It waits longer if the server is known to
 /// be slow.
@@ -35,10 +34,6 @@ pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
 const MAX_HANG: Duration = Duration::from_secs(5 * 60);
 /// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
-/// How many released owner tokens [`ReleaseRetries::is_released`] remembers. An acquire can find
-/// the lock still held by one of these tokens, because the release has not reached the server yet.
-/// That must not count as a conflict, so this limit should exceed the number of releases in flight.
-const MAX_RELEASED_TOKENS: usize = 1_024;
 
 #[derive(Clone, Default)]
 pub(crate) struct ReleaseRetries(Arc<RetriesShared>);
@@ -50,17 +45,14 @@ struct RetriesShared {
     /// Cancelled shortly before the manager's shutdown ends. Each retry task then sends its release
     /// one last time and exits.
     last_call: CancellationToken,
-    released_tokens: Mutex<VecDeque<Uuid>>,
+    claims: Arc<ReleasedClaims>,
     retry_permits: RetryPermits,
-    /// For each owner token, wakes the releases that wait for their next retry.
-    pauses: Mutex<HashMap<Uuid, Arc<Notify>>>,
 }
 
 /// The lock that a release is retried for.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
     ttl: Duration,
-    /// `Some` if [`ReleaseRetries::hurry`] concerns the release.
     token: Option<Uuid>,
 }
 
@@ -233,14 +225,20 @@ impl ReleaseRetries {
             "a release that undoes a late acquire must free the lock"
         );
         let retries = self.clone();
-        let background = Arc::clone(runtime);
         // This guard delays the calling thread's exit until the release has been tried once.
         // Otherwise, returning from `main` could end the process with the lock still held.
         let mut in_progress = Some(thread_exit::begin_release());
+        let clock = runtime.clock;
+        let mut plan = Plan::new(clock.now(), target.ttl, resend_for);
+        let free_at = match after {
+            AfterRelease::Nothing => plan.started,
+            AfterRelease::TakenFor(time) => plan.started.plus(time),
+        };
+        let retry = target
+            .token
+            .map(|token| self.0.claims.begin_retry(token, free_at, clock));
         let task = async move {
-            let clock = background.clock;
             let last_call = &retries.0.last_call;
-            let mut plan = Plan::new(clock.now(), target.ttl, resend_for);
             let tries = once(first).chain(repeat(Try::Retry));
             for (kind, delay) in tries.zip(doubling_delays()) {
                 let permit = match kind {
@@ -260,33 +258,13 @@ impl ReleaseRetries {
                     return;
                 }
                 let delay = last_call.run_until_cancelled(clock.sleep_until(now.plus(delay)));
-                retries.pause(target, delay).await;
+                match &retry {
+                    Some(retry) => drop(select(pin!(delay), pin!(retry.hurried.notified())).await),
+                    None => drop(delay.await),
+                }
             }
         };
         runtime.spawn(self.0.tasks.track_future(task));
-    }
-
-    /// Waits for `delay`, or until the release is hurried.
-    async fn pause(&self, target: Target, delay: impl Future) {
-        let Some(token) = target.token else {
-            return drop(delay.await);
-        };
-        let hurried = Arc::clone(self.0.pauses.lock().entry(token).or_default()).notified_owned();
-        drop(select(pin!(hurried), pin!(delay)).await);
-        let mut pauses = self.0.pauses.lock();
-        // The claim may have further locks, or further servers.
-        if pauses.get(&token).is_some_and(|pause| Arc::strong_count(pause) == 1) {
-            pauses.remove(&token);
-        }
-    }
-
-    /// Retries the release of `holder` now. The server has just named it in a refusal, so it is
-    /// back, and a call waits for that release.
-    pub(crate) fn hurry(&self, holder: &[u8]) {
-        let pause = owner_token(holder).and_then(|token| self.0.pauses.lock().remove(&token));
-        if let Some(pause) = pause {
-            pause.notify_waiters();
-        }
     }
 
     /// Returns the tracker of everything that a shutdown waits for.
@@ -294,22 +272,8 @@ impl ReleaseRetries {
         &self.0.tasks
     }
 
-    /// Records that the claim with this owner token is released, although the release may not have
-    /// reached the server yet. See [`is_released`](Self::is_released).
-    pub(crate) fn record_released(&self, token: Uuid) {
-        let mut released = self.0.released_tokens.lock();
-        // The locks of a multi-key claim are released one after the other, with the same token.
-        if released.front() != Some(&token) {
-            released.truncate(MAX_RELEASED_TOKENS - 1);
-            released.push_front(token);
-        }
-    }
-
-    /// Returns true if `holder` is a claim that this backend has recently released, or is still
-    /// releasing. `holder` is the lock's value on the server: the owner token, a space, and the
-    /// owner label.
-    pub(crate) fn is_released(&self, holder: &[u8]) -> bool {
-        owner_token(holder).is_some_and(|token| self.0.released_tokens.lock().contains(&token))
+    pub(crate) fn claims(&self) -> &Arc<ReleasedClaims> {
+        &self.0.claims
     }
 
     /// Cuts the retries short, because a shutdown is about to end: each release is sent one last
@@ -317,10 +281,6 @@ impl ReleaseRetries {
     pub(crate) fn last_call(&self) {
         self.0.last_call.cancel();
     }
-}
-
-fn owner_token(holder: &[u8]) -> Option<Uuid> {
-    Uuid::try_parse_ascii(holder.split(|byte| *byte == b' ').next()?).ok()
 }
 
 /// For how long a release is repeated.
@@ -387,11 +347,14 @@ impl AfterRelease {
 mod tests {
     //! The timing of release retries, on a paused clock.
 
+    use std::collections::VecDeque;
+
     use tokio::runtime::Handle;
     use tokio::time::{Instant, sleep};
 
     use super::*;
     use crate::background::runtime::Deadline;
+    use crate::sync::Mutex;
 
     const TARGET: Target = Target::anonymous(Duration::from_secs(60));
     /// A time after which all background tasks have ended.
@@ -563,7 +526,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hurry_retries_the_releases_of_one_claim() {
-        let (_runtime, retries) = retries();
+        let (runtime, retries) = retries();
         let give_up = |token| {
             let (sent, send) = server([(0, Err(Applied::No)); 5].into_iter().chain([(0, Ok(Released::Done))]));
             let token = Some(Uuid::from_u128(token));
@@ -572,10 +535,10 @@ mod tests {
         };
         let releases = [1, 1, 2].map(give_up);
         sleep(ms(800)).await;
-        retries.hurry(format!("{} owner", Uuid::from_u128(1)).as_bytes());
+        let holder = format!("{} owner", Uuid::from_u128(1));
+        assert!(retries.claims().hurry(&holder, runtime.clock.now()));
         finish(&retries).await;
         assert_eq!(releases.map(|sent| times(&sent)[5]), [800, 800, 1_550]);
-        assert!(retries.0.pauses.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -595,20 +558,5 @@ mod tests {
             (requests(&crowd), requests(&[late])),
             (1_000 + MAX_RETRIES_IN_FLIGHT, 1)
         );
-    }
-
-    #[test]
-    fn recently_released_claims_are_remembered() {
-        let retries = ReleaseRetries::default();
-        let ours = crate::background::random::random_id();
-        let holder = format!("{ours} owner").into_bytes();
-        assert!(!retries.is_released(&holder));
-        retries.record_released(ours);
-        assert!(retries.is_released(&holder) && !retries.is_released(b"a foreign value"));
-        for _ in 0..MAX_RELEASED_TOKENS {
-            retries.record_released(crate::background::random::random_id());
-        }
-        assert!(!retries.is_released(&holder));
-        assert_eq!(retries.0.released_tokens.lock().len(), MAX_RELEASED_TOKENS);
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{AcquireCall, State};
 use crate::acquire::grant::{Grant, Timing};
+use crate::acquire::own_releases::is_released;
 use crate::acquire::polls::MAX_POLL_INTERVAL;
 use crate::acquire::queue::LastReply;
 use crate::acquire::wait_queues::Queues;
@@ -184,6 +185,7 @@ impl AcquireCall<'_> {
             return None;
         }
         let (holder, timing) = match queue.last_reply {
+            LastReply::Refused(holder, _) if is_released(&holder, &self.acquirer.active_leases) => return None,
             LastReply::Refused(holder, timing) => (holder, timing),
             LastReply::Granted {
                 holder, at, deadline, ..

@@ -78,6 +78,8 @@ struct Queued {
 impl AcquireCall<'_> {
     pub(super) fn wait_or_give_up(&mut self, refusal: &Refusal, timing: Timing) -> Result<State, LockError> {
         self.limits.record_refusal();
+        self.own_releases
+            .hurry(refusal, &self.acquirer.active_leases, timing.replied);
         self.contended.record(refusal, timing.latency(), timing.replied);
         if let Some(position) = &mut self.position {
             position.record_refusal(refusal, &mut self.polls);
@@ -183,27 +185,18 @@ impl AcquireCall<'_> {
         holder: StoredLock,
         timing: Timing,
     ) -> Result<State, LockError> {
-        if !self
-            .own_releases
-            .may_explain(refusal, timing, &self.acquirer.active_leases)
-        {
+        if !self.own_releases.may_explain(refusal, &self.acquirer.active_leases) {
             return Err(self.conflict(Some(holder)));
         }
         let reason = "the server has not confirmed this process's earlier release of the lock; try again shortly";
-        let grace = self.reply_grace();
-        let next = match (
-            self.limits.after_own_release(timing, grace),
-            self.own_releases.blocked_for(timing.replied),
-        ) {
-            (retry @ AfterFailure::RetryAt(_), _) => retry,
+        let is_new = self.own_releases.is_newer_than(timing.sent.minus(self.reply_grace()));
+        match self.limits.after_own_release(timing, self.reply_grace()) {
             // Nobody holds the lock, so a conflict would let a `"skip"` call pass for done.
-            (_, Some(time)) if time >= grace => AfterFailure::ReturnFailure,
-            // Other calls of this manager keep coming and going.
-            (_, Some(_)) => AfterFailure::ReturnConflict,
-            (end, None) => end,
-        };
-        match next {
+            AfterFailure::ReturnConflict | AfterFailure::ReturnFailure if self.own_releases.has_met_failure => {
+                self.retry_or_return(AfterFailure::ReturnFailure, BackendError::transient(Away::No, reason))
+            }
             AfterFailure::ReturnConflict => Err(self.conflict(Some(holder))),
+            AfterFailure::ReturnFailure if is_new => Err(self.conflict(Some(holder))),
             next => self.retry_or_return(next, BackendError::transient(Away::No, reason)),
         }
     }

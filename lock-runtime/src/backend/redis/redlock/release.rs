@@ -49,7 +49,7 @@ impl QuorumServers {
         wake: Wake,
     ) -> BackendResult<FanOut<BackendResult<Released>>> {
         if after == AfterRelease::Nothing {
-            self.releases.record_released(claim.value.token);
+            self.releases.claims().record(claim.value.token);
         }
         let background = self.background()?;
         let pending_claim = self.remove_claim(claim);
