@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::LONG;
-use lock_tests::{Backend, ClusterGroup, Proxy, TIMEOUT, eventually, within};
+use lock_tests::{Backend, ClusterGroup, Proxy, TIMEOUT, eventually, on_each_server, within};
 use tokio::time::sleep;
 
 use crate::functions::ship;
@@ -74,9 +74,10 @@ async fn large_result_with_quotes_is_stored_on_postgres() {
 }
 
 /// The upload of one result is excused for longer than its ttl, and another waits behind it.
+#[on_each_server]
 #[tokio::test]
-async fn result_is_stored_after_its_connection_has_died_beside_other_traffic() {
-    let server = Backend::Redis.start();
+async fn result_is_stored_after_its_connection_has_died_beside_other_traffic(backend: Backend) {
+    let server = backend.start();
     let proxy = Proxy::to(&*server);
     let locks = LockManager::connect(proxy.url()).await.unwrap();
     let value = START.to_owned() + &"x".repeat(1_000_000);

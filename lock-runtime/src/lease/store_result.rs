@@ -36,8 +36,10 @@ pub(super) async fn store_result(
     let mut stored = in_turn().await;
     // It can take longer than a ttl to tell a dead connection from a slow upload. If renewals have
     // kept the lease meanwhile, the server is there, and a new connection will reach it.
-    let was_silent = stored.as_ref().is_err_and(|failure| failure.away == Away::Silent);
-    if was_silent && is_large(result.record.len()) && lease.deadline() > background.clock.now() {
+    let has_timed_out = stored
+        .as_ref()
+        .is_err_and(|failure| matches!(failure.away, Away::Silent | Away::Slow));
+    if has_timed_out && is_large(result.record.len()) && lease.deadline() > background.clock.now() {
         stored = in_turn().await;
     }
     match &stored {
