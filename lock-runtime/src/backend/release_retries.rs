@@ -249,11 +249,12 @@ impl ReleaseRetries {
                 // during this send, the loop then still makes one more attempt.
                 let is_last = last_call.is_cancelled();
                 let sent = clock.now();
-                let reply = send(after.later(sent.since(plan.started)), REPLY_TIMEOUT).await;
+                let after = after.later(sent.since(plan.started));
+                let reply = send(after, REPLY_TIMEOUT).await;
                 drop(permit);
                 drop(in_progress.take());
                 let now = clock.now();
-                plan = plan.after_reply(is_confirmed(&reply), sent, now);
+                plan = plan.after_reply(is_confirmed(&reply) && !after.needs_release(), sent, now);
                 if is_last || now >= plan.deadline {
                     return;
                 }
@@ -334,6 +335,12 @@ fn is_confirmed(reply: &BackendResult<Released>) -> bool {
 }
 
 impl AfterRelease {
+    /// After an outage, this request may be applied late, or before a renewal that has waited for
+    /// the server too. Either would prolong a short hold, so a plain release must end that.
+    fn needs_release(self) -> bool {
+        matches!(self, Self::TakenFor(remaining) if remaining < LATE_REQUEST_PERIOD)
+    }
+
     /// Subtracts the elapsed `time` from how long the lock must stay held.
     fn later(self, time: Duration) -> Self {
         match self {
@@ -475,6 +482,21 @@ mod tests {
             .unwrap();
         let left = [ms(2_000), ms(1_500)].map(AfterRelease::TakenFor);
         assert_eq!(sent.lock().iter().map(|(_, after)| *after).collect::<Vec<_>>(), left);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_hold_ends_with_plain_release_after_failure() {
+        for (hold, last) in [
+            (2_000, AfterRelease::Nothing),
+            (30_000, AfterRelease::TakenFor(ms(29_200))),
+        ] {
+            let (_runtime, retries) = retries();
+            let (sent, send) = server(once((800, Err(Applied::No))).chain([(0, Ok(Released::Done)); 9]));
+            let hold = AfterRelease::TakenFor(ms(hold));
+            retries.release(hold, TARGET, send).await.unwrap_err();
+            finish(&retries).await;
+            assert_eq!(sent.lock().last().unwrap().1, last);
+        }
     }
 
     #[tokio::test(start_paused = true)]
