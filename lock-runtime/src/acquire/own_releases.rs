@@ -22,8 +22,8 @@ pub(super) struct OwnReleases {
     pub(super) kept_until: Option<BootInstant>,
     /// The last claim that has refused the call after it was released.
     abandoned: Option<AbandonedClaim>,
-    /// True if a claim has refused the call that a failure has left on the server.
-    pub(super) has_met_failure: bool,
+    /// True if the last refusal has named a claim that a failure has left on the server.
+    pub(super) is_retried: bool,
 }
 
 /// A claim that a cancelled or failed request has left. The backend retries its release.
@@ -63,8 +63,9 @@ impl OwnReleases {
 
     /// Retries the failed releases of the claims that a refusal names, because the server is back.
     pub(super) fn hurry(&mut self, refusal: &Refusal, leases: &ActiveLeases, now: BootInstant) {
+        self.is_retried = false;
         for holder in &refusal.holders {
-            self.has_met_failure |= leases.context.capabilities.releases.claims().hurry(&holder.value, now);
+            self.is_retried |= leases.context.capabilities.releases.claims().hurry(&holder.value, now);
         }
     }
 

@@ -503,6 +503,22 @@ async fn claims_that_failures_have_left_are_no_conflict() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pause_does_not_use_up_the_time_for_own_release() {
+    let (_backend, manager) = MockBackend::default()
+        .acquires([Ok(BUSY), Ok(BUSY), Ok(granted())].map(|reply| (ms(40), reply)))
+        .releases([(LONG, Ok(Released::Done))])
+        .manager();
+    let options = waiting(ms(5));
+    drop(holding(&manager, &options));
+    let pause = async {
+        sleep(ms(60)).await;
+        tokio::time::advance(ms(1_500)).await;
+    };
+    let (outcome, ()) = tokio::join!(acquire(&manager, &options), pause);
+    assert!(outcome.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
 async fn split_vote_during_own_release_is_retried() {
     for options in [CallOptions::skip(), waiting(ms(5))] {
         let split = failed(BackendErrorKind::Split, Applied::No);

@@ -315,17 +315,24 @@ impl TimeLimits {
 
     /// The call's time is over, but only a release of its own manager may be in its way. A healthy
     /// server applies that within `grace`, so only a release that takes longer is an outage.
-    pub(super) fn after_own_release(&mut self, timing: Timing, grace: Duration) -> AfterFailure {
+    /// `paused_since` returns for how long this process has not run, and so not sent the release.
+    pub(super) fn after_own_release(
+        &mut self,
+        timing: Timing,
+        grace: Duration,
+        paused_since: impl FnOnce(BootInstant) -> Duration,
+    ) -> AfterFailure {
         let Some(first) = self.met_own_release else {
             self.met_own_release = Some(timing);
             return AfterFailure::RetryAt(timing.replied);
         };
+        let paused = paused_since(first.sent).min(REPLY_TIMEOUT);
         let give_up_at = self
             .backend_deadline(self.started, self.wait.outage)
-            .max(first.sent.plus(REPLY_GRACE));
+            .max(first.sent.plus(REPLY_GRACE + paused));
         if timing.replied < give_up_at {
             AfterFailure::RetryAt(timing.replied.plus(self.retries.next()).min(give_up_at))
-        } else if timing.sent.since(first.replied) > grace {
+        } else if timing.sent.since(first.replied).saturating_sub(paused) > grace {
             AfterFailure::ReturnFailure
         } else {
             AfterFailure::ReturnConflict
@@ -340,7 +347,7 @@ impl TimeLimits {
                 return AfterFailure::ReturnConflict;
             }
             // A release that has reached only some of the servers splits the votes too.
-            return match self.after_own_release(timing, Duration::MAX) {
+            return match self.after_own_release(timing, Duration::MAX, |_| Duration::ZERO) {
                 AfterFailure::ReturnConflict if !self.was_refused => AfterFailure::ReturnFailure,
                 next => next,
             };

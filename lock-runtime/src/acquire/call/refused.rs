@@ -190,9 +190,10 @@ impl AcquireCall<'_> {
         }
         let reason = "the server has not confirmed this process's earlier release of the lock; try again shortly";
         let is_new = self.own_releases.is_newer_than(timing.sent.minus(self.reply_grace()));
-        match self.limits.after_own_release(timing, self.reply_grace()) {
+        let paused_since = |time| self.acquirer.stalls.total(time, timing.replied);
+        match self.limits.after_own_release(timing, self.reply_grace(), paused_since) {
             // Nobody holds the lock, so a conflict would let a `"skip"` call pass for done.
-            AfterFailure::ReturnConflict | AfterFailure::ReturnFailure if self.own_releases.has_met_failure => {
+            AfterFailure::ReturnConflict | AfterFailure::ReturnFailure if self.own_releases.is_retried => {
                 self.retry_or_return(AfterFailure::ReturnFailure, BackendError::transient(Away::No, reason))
             }
             AfterFailure::ReturnConflict => Err(self.conflict(Some(holder))),
