@@ -259,9 +259,10 @@ impl ReleaseRetries {
                     return;
                 }
                 let delay = last_call.run_until_cancelled(clock.sleep_until(now.plus(delay)));
-                match &retry {
-                    Some(retry) => drop(select(pin!(delay), pin!(retry.hurried.notified())).await),
-                    None => drop(delay.await),
+                if let Some(retry) = &retry {
+                    select(pin!(delay), pin!(retry.hurried.notified())).await;
+                } else {
+                    delay.await;
                 }
             }
         };
