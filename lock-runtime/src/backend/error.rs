@@ -290,6 +290,17 @@ mod tests {
     use super::*;
     use crate::background::runtime::BackgroundRuntime;
 
+    #[test]
+    fn request_whose_task_has_stopped_may_be_retried() {
+        assert!(task_stopped().into_unavailable(None).retry_after().is_some());
+        assert!(
+            BackendError::permanent("why")
+                .into_unavailable(None)
+                .retry_after()
+                .is_none()
+        );
+    }
+
     #[tokio::test(start_paused = true)]
     async fn late_retry_timeout_reports_previous_error() {
         let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));

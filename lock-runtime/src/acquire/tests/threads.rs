@@ -61,14 +61,22 @@ fn call_beside_shutdown_is_refused_or_waited_for() {
 
 #[test]
 fn call_beside_shutdown_does_not_wait_for_holder() {
-    interleave(|| async {
-        let manager = LockManager::in_memory();
-        let holder = manager.lock("k").acquire().await.unwrap();
-        let caller = manager.clone();
-        let call = spawn(async move { caller.lock("k").wait(LONG).acquire().await });
-        let shutdown = spawn(async move { manager.shutdown(LONG).await });
-        assert!(matches!(call.await, Err(LockError::ShutDown { .. })));
-        holder.release().await.unwrap();
-        shutdown.await;
-    });
+    interleave(|| shut_down_beside_call(&["k"]));
+}
+
+/// Such a call is a waiter from its start.
+#[test]
+fn call_for_two_keys_beside_shutdown_does_not_wait_for_holder() {
+    interleave(|| shut_down_beside_call(&["k", "other"]));
+}
+
+async fn shut_down_beside_call(keys: &'static [&'static str]) {
+    let manager = LockManager::in_memory();
+    let holder = manager.lock("k").acquire().await.unwrap();
+    let caller = manager.clone();
+    let call = spawn(async move { caller.lock_all(keys.iter().copied()).wait(LONG).acquire().await });
+    let shutdown = spawn(async move { manager.shutdown(LONG).await });
+    assert!(matches!(call.await, Err(LockError::ShutDown { .. })));
+    holder.release().await.unwrap();
+    shutdown.await;
 }
