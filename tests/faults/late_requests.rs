@@ -9,7 +9,7 @@ use lock_tests::{
     Backend, Fixture, Proxy, SOON, Server, TIMEOUT, Topology, eventually, on_each_server, spawn, until_renewed, within,
 };
 
-use crate::support::{CALL_TIMEOUT, behind_proxy};
+use crate::support::{CALL_TIMEOUT, behind_proxy, redis};
 
 /// Holds back the first acquire until its retry has succeeded and `end` has ended that lease. Asserts
 /// that the late acquire leaves no lock.
@@ -222,5 +222,15 @@ async fn renewal_arriving_after_result_does_not_shorten_hold_at_least(backend: B
     tokio::time::sleep(ms(4_000)).await;
     proxy.let_through();
     tokio::time::sleep(ms(500)).await;
+    assert!(server.remaining("lock:job").unwrap() > LONG / 2);
+}
+
+/// A renewal that arrives after the release of a lock with `hold_at_least` finds such a ttl.
+#[tokio::test]
+async fn renewal_leaves_longer_ttl_on_redis_alone() {
+    let (server, manager) = redis().await;
+    let guard = manager.lock("job").ttl(ms(30_000)).acquire().await.unwrap();
+    server.cli(&["PEXPIRE", "lock:job", &LONG.as_millis().to_string()]);
+    guard.lease().extend().await.unwrap();
     assert!(server.remaining("lock:job").unwrap() > LONG / 2);
 }

@@ -170,9 +170,12 @@ async fn late_login_to_former_primary_is_not_used() {
     poll_until(&mut enqueue, eventually("the login begins", TIMEOUT, has_begun)).await;
     proxy.lead_to_port(new.port());
     let _guard = hold(&locks, "a").await;
+    // A new primary that answers would be reason enough to stay with it.
+    new.pause();
     old.resume();
     // This one has waited for the whole failover, so it may have timed out.
     drop(enqueue.await);
+    new.resume();
     locks.queue().enqueue(report(&locks)).await.unwrap();
     assert_eq!(old.sql(JOBS), "0");
 }
