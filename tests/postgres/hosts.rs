@@ -163,6 +163,8 @@ async fn late_login_to_former_primary_is_not_used() {
     let (old, new) = (PostgresServer::start(), with_schema().await);
     let proxy = Proxy::to_port(old.port());
     let locks = connect(&old.url_at(proxy.port())).await;
+    // Without a session, the lock logs in at once, before a second login of the job ends the first.
+    proxy.cut();
     old.pause();
     let mut enqueue = pin!(locks.queue().enqueue(report(&locks)).into_future());
     let connections = proxy.connections();
