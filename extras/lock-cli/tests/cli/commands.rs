@@ -14,7 +14,7 @@ use lock_tests::{
 use serde_json::Value;
 
 use crate::show::{enqueue, fail_once, remind, scheduled_job};
-use crate::support::{dead_letter, program, run, send_mail, web_1, work_until_dead};
+use crate::support::{add_foreign_keys, dead_letter, program, run, send_mail, web_1, work_until_dead};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn list_shows_holder_and_waiters_on_every_topology() {
@@ -727,14 +727,7 @@ async fn list_succeeds_when_pipe_closes_early() {
 #[tokio::test]
 async fn list_scans_foreign_keys_once_and_reports_progress() {
     let server = RedisServer::start();
-    // One script for all keys could time out on a busy machine.
-    for part in 0..26 {
-        server.cli(&[
-            "EVAL",
-            &format!("for n = 1, 20000 do redis.call('SET', n .. ':{part}', '') end"),
-            "0",
-        ]);
-    }
+    add_foreign_keys(&server, 520_000);
     let mut guards = Vec::new();
     for number in 0..8 {
         let builder = lock_runtime::LockManager::builder().url(server.url());

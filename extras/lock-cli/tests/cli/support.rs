@@ -115,3 +115,14 @@ pub(crate) fn failing_schedule(locks: &LockManager, key: &str) -> JoinHandle<Res
     let job = move |_| std::future::ready(results.next().unwrap_or(Ok(())));
     spawn(locks.schedule(key).attempts_per_tick(2).every(DECADES, job))
 }
+
+/// Stores `count` keys that are no locks.
+pub(crate) fn add_foreign_keys(server: &RedisServer, count: usize) {
+    // One script for all keys could time out on a busy machine.
+    const PART: usize = 20_000;
+    for first in (1..=count).step_by(PART) {
+        let last = count.min(first + PART - 1);
+        let script = format!("for n = {first}, {last} do redis.call('SET', n .. ':other', '') end");
+        server.cli(&["EVAL", &script, "0"]);
+    }
+}

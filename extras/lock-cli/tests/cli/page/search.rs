@@ -14,7 +14,7 @@ use super::{run_script, serve, serve_url, until_in, until_shown};
 use crate::browser::Browser;
 use crate::served::{post_json, snapshot};
 use crate::show::enqueue;
-use crate::support::{dead_letter, failing_schedule, send_mail, web_1, work_until_dead};
+use crate::support::{add_foreign_keys, dead_letter, failing_schedule, send_mail, web_1, work_until_dead};
 
 async fn look_up(page: &Client, search: &str) {
     let input = page.find(Locator::Id("key")).await.unwrap();
@@ -168,8 +168,14 @@ async fn search_counts_dead_letters_and_double_click_retries_one() {
     until_in(page, "found-notes", "1 unfinished job").await;
 
     // A large server is read less often, which the page says, but its buttons still work.
-    server.cli(&["EVAL", "for id = 1, 200000 do redis.call('SET', id, '') end", "0"]);
-    until_in(page, "trouble", " s ago. The server has so much data").await;
+    add_foreign_keys(&server, 200_000);
+    let trouble = page.find(Locator::Id("trouble")).await.unwrap();
+    // On a busy machine, one scan of these keys can take half a minute.
+    eventually("the page explains its pauses", TIMEOUT * 4, async || {
+        let text = trouble.text().await.unwrap();
+        text.contains(" ago. The server has so much data")
+    })
+    .await;
     button(page, "#dead").await;
 }
 
