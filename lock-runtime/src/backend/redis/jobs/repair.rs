@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::RedisJobBackend;
-use super::reply::repair_status;
+pub(super) use super::reply::{RepairStatus, repair_status};
 use super::scripts::REPAIR;
 use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::client::topology::Topology;
@@ -21,16 +21,6 @@ const STEPS_PER_ROUND_TRIP: usize = 4;
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to poll while another client is repairing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The reply of a job script that could not run its operation, because the queue must be repaired
-/// first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RepairStatus {
-    /// The script repaired part of the queue.
-    Advanced,
-    /// The script did nothing, because a repair that another request started is in progress.
-    Busy,
-}
 
 impl RedisJobBackend {
     /// Starts the queue repair if needed, and waits for it. The repair continues even if the caller

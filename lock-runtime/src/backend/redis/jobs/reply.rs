@@ -7,7 +7,6 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use super::repair::RepairStatus;
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
 #[cfg(feature = "__admin")]
@@ -25,6 +24,16 @@ pub(super) fn unexpected(script: &str) -> BackendError {
          queue's Redis keys"
     );
     BackendError::new(BackendErrorKind::Permanent, Away::No, Applied::Unknown, reason)
+}
+
+/// The reply of a job script that could not run its operation, because the queue must be repaired
+/// first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RepairStatus {
+    /// The script repaired part of the queue.
+    Advanced,
+    /// The script did nothing, because a repair that another request started is in progress.
+    Busy,
 }
 
 /// Parses a repair status. `None` means that the queue is intact and the operation ran.
