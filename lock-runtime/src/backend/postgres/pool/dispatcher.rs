@@ -15,9 +15,8 @@ use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::Kind;
 use super::entry::Entry;
-use super::purpose::{ByPurpose, Purpose};
+use super::purpose::{ByPurpose, Kind, Purpose};
 use super::queue::{Queued, fail};
 use super::recovery::{self, Candidate, Recovery, SilentSession};
 use super::rules::{self, AfterFailure, Demand, Expiry, Failure, MAX_SILENCE, Route};

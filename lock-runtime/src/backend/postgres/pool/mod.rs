@@ -26,13 +26,13 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::dispatcher::Dispatcher;
+pub(super) use self::purpose::Kind;
 use self::queue::Queued;
 use super::connection::Connection;
 use super::connector::Connector;
 use super::error::{no_reply, unreadable_reply};
 use super::json;
 use super::statements::Encoded;
-use crate::backend::transfer::is_large;
 use crate::backend::{Applied, Away, BackendResult, runtime_ended};
 use crate::background::clock::BootInstant;
 use crate::background::latency::MAX_STALL_TIMEOUT;
@@ -45,42 +45,6 @@ pub(super) struct Pool {
     requests: OnceLock<mpsc::UnboundedSender<Queued>>,
     /// The session that renewals take now.
     pub(super) renewal_session: watch::Sender<Weak<Connection>>,
-}
-
-/// Requests of one kind are sent in order, and share a batch only with each other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// An acquire, a release, or another short request that a call waits for.
-    Lock,
-    /// A renewal, or another request that never waits for other transactions.
-    Renewal,
-    /// A request that takes the advisory lock of the job queue.
-    JobChange,
-    /// An extension of job leases. It takes that lock too, but must not wait behind a transfer.
-    JobExtension,
-    /// A count or a listing, which can be slow. Its caller must repeat it after a transient error.
-    Read,
-    /// A request that stores or fetches a large result. Lock requests must not wait behind it.
-    LargeResult,
-}
-
-impl Kind {
-    pub(super) const fn of_result(bytes: usize) -> Self {
-        if is_large(bytes) { Self::LargeResult } else { Self::Lock }
-    }
-
-    /// Returns true for a request on the session of jobs that needs no lock on the job queue.
-    const fn can_pass_job_queue(self) -> bool {
-        matches!(self, Self::Read | Self::LargeResult)
-    }
-
-    const fn locks_job_queue(self) -> bool {
-        matches!(self, Self::JobChange | Self::JobExtension)
-    }
-
-    const fn waits_for_transfers(self) -> bool {
-        matches!(self, Self::JobChange | Self::Read | Self::LargeResult)
-    }
 }
 
 /// A handle to await the reply to a request that is queued in a [`Pool`] or running on the

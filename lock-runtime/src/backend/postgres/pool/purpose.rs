@@ -2,7 +2,7 @@
 
 use std::ops::{Index, IndexMut};
 
-use super::Kind;
+use crate::backend::transfer::is_large;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -22,6 +22,42 @@ impl Purpose {
             Kind::Renewal => Self::Renewals,
             Kind::JobChange | Kind::JobExtension | Kind::Read | Kind::LargeResult => Self::Jobs,
         }
+    }
+}
+
+/// Requests of one kind are sent in order, and share a batch only with each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// An acquire, a release, or another short request that a call waits for.
+    Lock,
+    /// A renewal, or another request that never waits for other transactions.
+    Renewal,
+    /// A request that takes the advisory lock of the job queue.
+    JobChange,
+    /// An extension of job leases. It takes that lock too, but must not wait behind a transfer.
+    JobExtension,
+    /// A count or a listing, which can be slow. Its caller must repeat it after a transient error.
+    Read,
+    /// A request that stores or fetches a large result. Lock requests must not wait behind it.
+    LargeResult,
+}
+
+impl Kind {
+    pub(crate) const fn of_result(bytes: usize) -> Self {
+        if is_large(bytes) { Self::LargeResult } else { Self::Lock }
+    }
+
+    /// Returns true for a request on the session of jobs that needs no lock on the job queue.
+    pub(super) const fn can_pass_job_queue(self) -> bool {
+        matches!(self, Self::Read | Self::LargeResult)
+    }
+
+    pub(super) const fn locks_job_queue(self) -> bool {
+        matches!(self, Self::JobChange | Self::JobExtension)
+    }
+
+    pub(super) const fn waits_for_transfers(self) -> bool {
+        matches!(self, Self::JobChange | Self::Read | Self::LargeResult)
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use super::Kind;
+use super::purpose::Kind;
 use crate::backend::postgres::statements::Encoded;
 use crate::backend::{BackendError, BackendResult};
 

@@ -9,9 +9,8 @@
 
 use std::time::Duration;
 
-use super::Kind;
-use super::purpose::ByPurpose;
 use super::purpose::Purpose::{self, Jobs, Locks, Renewals};
+use super::purpose::{ByPurpose, Kind};
 use super::state::State;
 use crate::backend::Applied;
 use crate::backend::postgres::error::Scope;
