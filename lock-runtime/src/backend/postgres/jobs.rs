@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::Database;
+use super::database::Database;
 use super::error::unreadable_reply;
 use super::job_requests::{self, Envelope, Found, Job, JobFields, Leased, Request};
 use super::json::{self, millis};

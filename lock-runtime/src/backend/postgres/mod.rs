@@ -16,6 +16,7 @@
 mod cancel;
 mod connection;
 mod connector;
+mod database;
 mod endpoint;
 mod error;
 mod hosts;
@@ -38,24 +39,25 @@ mod statement_limit;
 mod statements;
 mod subscriptions;
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures_util::future::try_join;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, TryFutureExt};
 use serde::de::{DeserializeOwned, IgnoredAny};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::connector::Connector;
+use self::database::Database;
 use self::endpoint::Endpoint;
 #[cfg(feature = "__sqlx")]
 pub(crate) use self::error::SCHEMA_ADVICE;
 use self::hosts::Hosts;
 use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
-use self::pool::{Kind, PendingReply, Pool};
+use self::pool::{Kind, PendingReply};
 use self::statements::Encoded;
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::net::credentials::Credentials;
@@ -76,9 +78,6 @@ use crate::error::LockError;
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Leases whose renewals are due within this time are renewed together, with one disk flush.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
-/// Limits the acquires in flight, so that renewals and releases never queue behind more than this
-/// many requests.
-const MAX_ACQUIRES_IN_FLIGHT: usize = 1_024;
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of keys that one call may lock. Each key takes an advisory lock, and the
 /// whole server only has room for a few thousand.
@@ -90,58 +89,6 @@ const MAX_NAMESPACE_BYTES: usize = 256;
 #[derive(Clone)]
 pub(crate) struct PostgresBackend {
     database: Arc<Database>,
-}
-
-struct Database {
-    connector: Arc<Connector>,
-    pool: Arc<Pool>,
-    acquires: Semaphore,
-    /// The task that runs `LISTEN`. The first subscription starts it.
-    listener: OnceLock<AbortOnDropHandle<()>>,
-    releases: ReleaseRetries,
-    created: Instant,
-    /// When expired rows may next be deleted, in minutes since `created`.
-    next_sweep_minute: AtomicU64,
-    /// When `warn_of_old_snapshot` may log again, in minutes since `created`.
-    next_warning_minute: AtomicU64,
-}
-
-impl Database {
-    /// Rate-limits an action to once a minute. Returns true if the action may run now.
-    fn is_due(&self, next_minute: &AtomicU64) -> bool {
-        let minute = self.created.elapsed().as_secs() / 60;
-        next_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute
-    }
-
-    /// Warns, at most once a minute, that the PostgreSQL session `pid` blocks VACUUM.
-    fn warn_of_old_snapshot(&self, pid: u64) {
-        if self.is_due(&self.next_warning_minute) {
-            tracing::warn!(
-                pid,
-                "a PostgreSQL session holds an old snapshot, so VACUUM cannot remove the rows of released locks; find \
-                 the session in `pg_stat_activity` and end its transaction"
-            );
-        }
-    }
-
-    /// Deletes expired rows, at most once a minute. It is triggered by writes rather than a timer,
-    /// so that an idle manager sends nothing.
-    fn sweep_if_due(self: &Arc<Self>) {
-        if self.is_due(&self.next_sweep_minute)
-            && let Some(background) = self.connector.background.get()
-        {
-            let database = Arc::clone(self);
-            background.spawn(async move {
-                let mut cursor = Some("-infinity".to_owned());
-                while let Some(from) = cursor {
-                    let sweep = database
-                        .pool
-                        .request(Kind::Renewal, Request::Sweep { from }.into(), REPLY_TIMEOUT);
-                    cursor = sweep.await.ok().flatten();
-                }
-            });
-        }
-    }
 }
 
 impl PostgresBackend {
@@ -177,18 +124,8 @@ impl PostgresBackend {
             namespace: (!settings.is_operator).then(|| settings.namespace.clone()),
             ..Connector::default()
         });
-        let database = Database {
-            pool: Arc::new(Pool::new(&connector)),
-            acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
-            releases: ReleaseRetries::new(connector.background.clone()),
-            connector,
-            listener: OnceLock::new(),
-            created: Instant::now(),
-            next_sweep_minute: AtomicU64::new(0),
-            next_warning_minute: AtomicU64::new(0),
-        };
         Ok(Self {
-            database: Arc::new(database),
+            database: Arc::new(Database::new(connector)),
         })
     }
 
