@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::reloading::Reloading;
-use super::{Pem, Tls};
+use super::settings::{Pem, Tls};
 use crate::backend::net::stream::Stream;
 use crate::error::LockError;
 

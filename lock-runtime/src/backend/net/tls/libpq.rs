@@ -23,7 +23,7 @@ use x509_cert::der::{Decode, Encode, EncodeValue};
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
 use super::client::{TrustedRoots, invalid, invalid_identity, load_identity};
-use super::{Pem, Tls};
+use super::settings::{Pem, Tls};
 use crate::error::LockError;
 
 /// Which checks to run on the server's certificate. Even with `Nothing`, the handshake signature is

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{Pem, Tls};
+use super::settings::{Pem, Tls};
 use crate::background::clock::Clock;
 use crate::background::log_throttle::LogThrottle;
 use crate::error::LockError;
