@@ -20,7 +20,6 @@ use crate::backend::jobs::{
     LeasedJobs, NewJob, SettleReply, Settlement,
 };
 use crate::backend::memory::locks::LockTable;
-use crate::backend::memory::ready;
 use crate::backend::memory::unix_time::Origin;
 use crate::background::clock::Clock;
 use crate::duration::millis;
@@ -78,7 +77,7 @@ impl MemoryJobBackend {
         for id in notifications.ended {
             self.locks.notify(&self.channel_of(id));
         }
-        ready(Ok(reply))
+        Box::pin(std::future::ready(Ok(reply)))
     }
 }
 
