@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::Shared;
-use super::client::{no_reply, panicked};
-use super::key_state::KeyState;
+use super::client::{no_reply, panicked, value_key};
+use super::key_state::{KeyState, Shared};
 use super::release::Release;
-use super::values::value_key;
 use crate::backend::release_retries::{LateRequest, Target};
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released, StoredLock, deadline,

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 
 use super::thread::StoreThread;
 use crate::backend::{
-    Applied, Away, BackendError, BackendErrorKind, BackendResult, BoxFuture, REPLY_TIMEOUT, deadline, runtime_ended,
+    Applied, Away, BackendError, BackendErrorKind, BackendResult, BoxFuture, REPLY_TIMEOUT, RecordKind, deadline,
+    runtime_ended,
 };
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::error::user_text::with_sources;
@@ -16,6 +17,11 @@ use crate::fence::Fence;
 use crate::store::{LockRecord, LockStore, Ownership, Page, StoreError};
 
 pub(super) type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
+
+/// Returns the key of a record of the lock `name`, or for `None` that of its cached result.
+pub(super) fn value_key(name: &str, kind: Option<RecordKind>) -> Arc<str> {
+    format!("{name}:{}", kind.map_or("result", RecordKind::name)).into()
+}
 
 /// [`LockStore`] with boxed futures, so that the manager need not be generic.
 pub(crate) trait DynStore: Send + Sync {

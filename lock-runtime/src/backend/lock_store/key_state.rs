@@ -1,14 +1,28 @@
-//! Per-key state, shared by a manager's requests and waiters.
+//! The state that a manager's requests and waiters share, most of it for each key.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
+use super::client::Client;
 use super::fairness::Turn;
+use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::wake_subscribers::Notifier;
 use crate::background::clock::BootInstant;
+use crate::background::log_throttle::LogThrottle;
 use crate::sync::Mutex;
+
+pub(super) struct Shared {
+    pub(super) client: Client,
+    pub(super) releases: ReleaseRetries,
+    pub(super) keys: KeyStates,
+    /// Keeps the state of recently acquired keys alive, so that their fairness data (`Turn`)
+    /// survives between calls.
+    pub(super) recent_keys: Mutex<VecDeque<Arc<KeyState>>>,
+    pub(super) acquire_permits: Semaphore,
+    pub(super) watch_warnings: Mutex<LogThrottle>,
+}
 
 /// The keys that have a request, a release, a waiter or a recent grant.
 #[derive(Clone, Default)]

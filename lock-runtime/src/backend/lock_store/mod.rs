@@ -15,7 +15,6 @@ mod thread;
 mod values;
 mod watch;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use tokio::sync::Semaphore;
 
 use self::client::Client;
 pub(crate) use self::client::DynStore;
-use self::key_state::{KeyState, KeyStates};
+use self::key_state::{KeyStates, Shared};
 use self::release::Release;
 use self::thread::StoreThread;
 use super::net::settings::BackendSettings;
@@ -35,7 +34,6 @@ use super::{
     Claim, ForceRelease, HeldLock, REPLY_TIMEOUT, Released, Renewals, Renewed, StoredLock, SubscribeTo, Subscription,
     deadline, retry_transient,
 };
-use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
 use crate::holder::token_of;
@@ -47,17 +45,6 @@ use crate::sync::Mutex;
 const MAX_ACQUIRES_IN_FLIGHT: usize = 128;
 
 pub(crate) struct LockStoreBackend(Arc<Shared>);
-
-struct Shared {
-    client: Client,
-    releases: ReleaseRetries,
-    keys: KeyStates,
-    /// Keeps the state of recently acquired keys alive, so that their fairness data (`Turn`)
-    /// survives between calls.
-    recent_keys: Mutex<VecDeque<Arc<KeyState>>>,
-    acquire_permits: Semaphore,
-    watch_warnings: Mutex<LogThrottle>,
-}
 
 impl LockStoreBackend {
     /// Fails if `settings` has an option that only applies to URL backends, or if the store's

@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::{try_join, try_join3};
 
-use super::{DynStore, LockStoreBackend};
+use super::LockStoreBackend;
+use super::client::{DynStore, value_key};
 #[cfg(feature = "once")]
 use crate::backend::{Backend, Release, ResultBackend, StoreResult, retry_transient};
 use crate::backend::{
@@ -14,11 +15,6 @@ use crate::backend::{
 };
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
-
-/// Returns the key of a record of the lock `name`, or for `None` that of its cached result.
-pub(super) fn value_key(name: &str, kind: Option<RecordKind>) -> Arc<str> {
-    format!("{name}:{}", kind.map_or("result", RecordKind::name)).into()
-}
 
 impl LockStoreBackend {
     fn deadline(&self, timeout: Duration) -> BackendResult<Deadline> {
