@@ -1,50 +1,17 @@
-//! The optional features of a backend. Callers check them before sending a request.
+//! Checks that a backend has an optional feature, before a request that needs it is sent.
 
-#[cfg(feature = "queue")]
-use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
 #[cfg(feature = "once")]
 use super::ResultBackend;
-use super::release_retries::ReleaseRetries;
-use super::{Admin, RecordBackend};
+use super::{Admin, Capabilities, RecordBackend};
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 
 pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
 const ALL_BUT_REDLOCK: &str = "a `postgres://`, `memory://` or `redis://` URL (Sentinel and Cluster also work, but \
     Redlock does not)";
-
-#[derive(Default)]
-pub(crate) struct Capabilities {
-    pub(crate) admin: Option<Arc<dyn Admin>>,
-    #[cfg(feature = "once")]
-    pub(crate) results: Option<Arc<dyn ResultBackend>>,
-    /// One of the types in `job_backends.rs`, which says why this is no `dyn JobBackend`.
-    #[cfg(feature = "queue")]
-    pub(crate) jobs: Option<Arc<dyn Any + Send + Sync>>,
-    pub(crate) records: Option<Arc<dyn RecordBackend>>,
-    /// True if a lock can have several holders.
-    pub(crate) has_shared_holders: bool,
-    /// True if locks and jobs can be used in the application's database transactions.
-    pub(crate) has_transactions: bool,
-    /// True if a lease is limited to one key, because fencing tokens are not ordered across keys.
-    pub(crate) has_single_keys_only: bool,
-    /// The maximum number of keys in one call. `None` means no limit.
-    pub(crate) max_keys: Option<usize>,
-    /// True if the server keeps waiters in order. Otherwise they poll and listen for releases.
-    pub(crate) has_wait_queues: bool,
-    /// True if the backend does no I/O, so its futures are ready on the first poll.
-    pub(crate) is_in_process: bool,
-    /// Overrides [`RENEWAL_WINDOW`]: how early a renewal may be sent to join a batch.
-    pub(crate) long_renewal_window: Option<Duration>,
-    /// Retries failed releases in the background. A shutdown waits for these retries.
-    ///
-    /// The backend also gets its background runtime through this field: [`ReleaseRetries::start`]
-    /// stores the runtime in a reference that the backend shares.
-    pub(crate) releases: ReleaseRetries,
-}
 
 impl Capabilities {
     pub(crate) fn renewal_window(&self) -> Duration {

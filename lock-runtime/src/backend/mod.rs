@@ -5,10 +5,12 @@
 //! error, [`BackendError::applied`] says whether the operation took effect, or that this is
 //! unknown.
 //!
+//! [`Backend`], [`Capabilities`] and [`Admin`] share this file, because each leads to the next, and
+//! `Admin` to the backends of other namespaces.
+//!
 //! A backend knows nothing about `on_conflict` policies or the code that runs under a lock. To add
 //! a backend, implement [`Backend`] in a new folder here and add its scheme to `choice/url.rs`.
 
-mod admin;
 pub(crate) mod capabilities;
 pub(crate) mod choice;
 pub(crate) mod claim;
@@ -27,6 +29,8 @@ mod records;
 pub(crate) mod redis;
 pub(crate) mod release_retries;
 mod released_claims;
+mod replies;
+mod requests;
 #[cfg(feature = "once")]
 pub(crate) mod result_record;
 #[cfg(feature = "once")]
@@ -38,19 +42,12 @@ pub(crate) mod transfer;
 mod wake_subscribers;
 pub(crate) mod written;
 
-use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 
-#[cfg(feature = "__admin")]
-pub(crate) use self::admin::AllNamespaces;
-pub(crate) use self::admin::{Admin, ForceRelease};
-#[cfg(feature = "__admin")]
-pub use self::admin::{Search, SearchPage};
-pub(crate) use self::capabilities::Capabilities;
 pub(crate) use self::claim::{Claim, OwnerToken};
 #[cfg(any(feature = "redis", feature = "postgres"))]
 use self::error::Cause;
@@ -62,241 +59,21 @@ pub(crate) use self::error::{
 };
 use self::posted::{InFlight, Post};
 pub(crate) use self::records::{NewRecord, Record, RecordBackend, RecordKind, TimedRecord, TimedRecords};
+use self::release_retries::ReleaseRetries;
+pub(crate) use self::replies::{
+    Acquired, BackendFuture, BoxFuture, Fences, REPLY_GRACE, REPLY_TIMEOUT, Refusal, Released, Renewals, Renewed,
+    renewed_together,
+};
+pub(crate) use self::requests::{
+    AcquireRequest, AfterRelease, POSITION_TTL, QueueRequest, Release, Successor, WaitsFor,
+};
 #[cfg(feature = "once")]
 pub(crate) use self::results::{ResultBackend, StoreResult};
 pub(crate) use self::subscription::{Coverage, Notification, SubscribeTo, Subscription};
-use self::written::Written;
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::fence::Fence;
 pub(crate) use crate::holder::{HeldLock, StoredLock};
-
-/// How long a request waits for its reply by default. It fails sooner if the backend detects that
-/// the connection is dead.
-pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
-/// How long the server keeps a waiter's queue position after its last poll. The time is short,
-/// because the waiter may have died.
-/// On PostgreSQL, this time runs only while the lock has room for another holder.
-pub(crate) const POSITION_TTL: Duration = Duration::from_millis(1_500);
-/// How long a call still waits for a reply after its deadline. The call must return within 1 s of
-/// the deadline.
-pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
-
-pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, BackendResult<T>>;
-/// The replies to a renewal, each with the index of its claim.
-pub(crate) type Renewals<'a> = BoxStream<'a, (usize, BackendResult<Renewed>)>;
-
-/// Turns the replies to one request, which are in the order of the claims, into [`Renewals`].
-pub(crate) fn renewed_together<'a>(
-    replies: impl Future<Output = Vec<BackendResult<Renewed>>> + Send + 'a,
-) -> Renewals<'a> {
-    Box::pin(stream::once(replies).flat_map(|replies| stream::iter(replies).enumerate()))
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Acquired {
-    /// The claim holds the lock. `free_permits` is the number of semaphore permits still available,
-    /// or 0 for other locks.
-    Granted {
-        fences: Fences,
-        free_permits: u32,
-    },
-    Refused(Refusal),
-    /// The lock has a cached result. The claim has neither the lock nor a position.
-    Cached(Arc<str>),
-    /// The same, but the result has more bytes than the request allows.
-    LargeResult {
-        bytes: usize,
-    },
-}
-
-/// The reply to an acquire that got none of its locks. The claim may now be in the server's wait
-/// queue, if it asked to join. If it did not, the next request must use a new claim.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Refusal {
-    /// The holder or waiter that blocks the claim, for each key that was refused.
-    pub(crate) holders: Vec<StoredLock>,
-    /// The claim's arrival time on the server's clock, if other servers may need it.
-    pub(crate) arrival: Option<u64>,
-    /// The request that a grant will name, if the server does not record every poll.
-    pub(crate) request_number: Option<u64>,
-    /// How many holds of other waiters come before the claim's, or 0 if the server does not say.
-    pub(crate) turns: u32,
-    /// True if the claim was in a wait queue when the request arrived.
-    pub(crate) had_position: bool,
-}
-
-impl Acquired {
-    /// A grant for a lock that is not a semaphore.
-    pub(crate) const fn granted(fences: Fences) -> Self {
-        Self::Granted {
-            fences,
-            free_permits: 0,
-        }
-    }
-
-    pub(crate) fn refused(holder: StoredLock) -> Self {
-        Self::Refused(Refusal {
-            holders: vec![holder],
-            ..Refusal::default()
-        })
-    }
-}
-
-/// The consecutive fencing tokens that one successful acquire reserves. The new holder uses the
-/// first. The rest let this process pass the lock on to its own waiters without asking the server
-/// for new tokens.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fences {
-    pub(crate) first: Fence,
-    /// At least 1.
-    pub(crate) count: u64,
-}
-
-impl Fences {
-    pub(crate) const fn one(fence: Fence) -> Self {
-        Self { first: fence, count: 1 }
-    }
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct AcquireRequest {
-    /// When the server lets the lock expire, if this request gets it.
-    pub(crate) ttl: Duration,
-    /// How long the caller has waited, which determines its position in the wait queue. Zero puts
-    /// it behind all waiters.
-    pub(crate) waited: Duration,
-    /// How long the caller waits for a held lock in total. Zero if it does not wait.
-    pub(crate) max_wait: Duration,
-    /// For a call with `once`: the longest cached result, in bytes, that the reply may contain.
-    pub(crate) max_result_len: Option<usize>,
-    /// True for a job's lock. A full server must grant it, because only a job that runs frees
-    /// memory.
-    pub(crate) may_exceed_memory_limit: bool,
-    /// `None` if the claim does not join the wait queue.
-    pub(crate) queue: Option<QueueRequest>,
-}
-
-impl AcquireRequest {
-    pub(crate) const fn new(ttl: Duration) -> Self {
-        Self {
-            ttl,
-            waited: Duration::ZERO,
-            max_wait: Duration::ZERO,
-            max_result_len: None,
-            may_exceed_memory_limit: false,
-            queue: None,
-        }
-    }
-
-    /// The number of fencing tokens to request. A backend may return fewer.
-    pub(crate) fn fences(&self) -> u64 {
-        self.queue.map_or(1, |queue| queue.fences)
-    }
-}
-
-/// The extra parameters of an acquire whose caller will wait if the lock is held. The claim then
-/// joins the server's wait queue, if the backend has one. A repeated request keeps its position.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct QueueRequest {
-    /// 1 for the claim's first request for a position, 2 for its second, and so on.
-    pub(crate) request_number: u64,
-    /// The number of fencing tokens to request, at least 1.
-    pub(crate) fences: u64,
-    /// How many calls of this process wait for the lock. Shown to operators.
-    pub(crate) calls: u64,
-    /// If true, a release may grant the lock to this claim, for the whole ttl. It does so only
-    /// while the claim's connection for notifications is open, because a dead waiter would block
-    /// the lock for that long. Any other waiter is told to ask.
-    pub(crate) accepts_grant: bool,
-    /// How long the claim stays in the wait queue without another request.
-    pub(crate) position_ttl: Duration,
-    /// How much longer than other waiters this one may sleep before its next request. Its position
-    /// lasts that much longer too, but only until the lock has room. The server then wakes the
-    /// waiter, which has `position_ttl` to ask, because it may have died.
-    pub(crate) sleep: Duration,
-    /// The [`Refusal::arrival`] of an earlier reply. Sending it to every server makes them all sort
-    /// the claim in the same way.
-    pub(crate) arrival: Option<u64>,
-    pub(crate) waits_for: WaitsFor,
-    /// If true, the request takes no lock and only updates the claim's positions in the wait
-    /// queues. The reply is always a refusal. Only backends with several [steps](Backend::steps)
-    /// use this.
-    pub(crate) only_looks: bool,
-}
-
-/// The keys on which a refused claim wants a position. It gets one if the key refuses it, and keeps
-/// one that it has. It leaves the wait queues of its other keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WaitsFor {
-    All,
-    /// An index into the claim's keys.
-    Key(usize),
-    Nothing,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Renewed {
-    Extended,
-    /// Nobody holds the lock, for example because it has expired. A renewal does not acquire it
-    /// again. Redis also reports this for a shared lock or semaphore that has only other holders.
-    Missing,
-    /// Another claim holds the lock.
-    Taken,
-}
-
-/// Whether a release frees the lock immediately (`Nothing`) or after a delay.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AfterRelease {
-    Nothing,
-    /// The lock stays held for this long: for `hold_at_least`, or after a dropped body.
-    TakenFor(Duration),
-}
-
-pub(crate) struct Release {
-    pub(crate) after: AfterRelease,
-    /// Boxed, because it is rare, and each layer of a release would have room for it.
-    pub(crate) successor: Option<Box<Successor>>,
-    /// Notified when the release has been written to the socket. A backend notifies it only if the
-    /// release is a single request that no later acquire of this manager can overtake.
-    pub(crate) written: Option<Arc<Written>>,
-    /// The request, if it has been posted.
-    pub(crate) posted: Option<InFlight>,
-}
-
-impl Release {
-    pub(crate) const fn new(after: AfterRelease) -> Self {
-        Self {
-            after,
-            successor: None,
-            written: None,
-            posted: None,
-        }
-    }
-}
-
-/// The next exclusive waiter in the releasing process. The release adds it to the server's wait
-/// queue, so that no newer call gets the lock before this waiter's own request arrives.
-pub(crate) struct Successor {
-    pub(crate) value: OwnerToken,
-    pub(crate) waited: Duration,
-    pub(crate) calls: u64,
-    /// Alive while the call still waits with this claim.
-    pub(crate) waiter: Weak<()>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Released {
-    Done,
-    /// The claim no longer holds the lock. An earlier request whose reply was lost has probably
-    /// released it, but the lock may also have been lost before that.
-    Unconfirmed,
-    /// Nobody held the lock, for example because it had expired. See [`Renewed::Missing`].
-    Missing,
-    /// Another claim holds the lock, so it was not released.
-    Taken,
-}
 
 fn deadline(runtime: &RuntimeRef, timeout: Duration) -> BackendResult<Deadline> {
     Ok(Deadline::after(&runtime.get().ok_or_else(runtime_ended)?, timeout))
@@ -422,4 +199,114 @@ pub(crate) trait Backend: Send + Sync + 'static {
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }
+}
+
+/// The optional features of a backend.
+#[derive(Default)]
+pub(crate) struct Capabilities {
+    pub(crate) admin: Option<Arc<dyn Admin>>,
+    #[cfg(feature = "once")]
+    pub(crate) results: Option<Arc<dyn ResultBackend>>,
+    /// One of the types in `job_backends.rs`, which says why this is no `dyn JobBackend`.
+    #[cfg(feature = "queue")]
+    pub(crate) jobs: Option<Arc<dyn std::any::Any + Send + Sync>>,
+    pub(crate) records: Option<Arc<dyn RecordBackend>>,
+    /// True if a lock can have several holders.
+    pub(crate) has_shared_holders: bool,
+    /// True if locks and jobs can be used in the application's database transactions.
+    pub(crate) has_transactions: bool,
+    /// True if a lease is limited to one key, because fencing tokens are not ordered across keys.
+    pub(crate) has_single_keys_only: bool,
+    /// The maximum number of keys in one call. `None` means no limit.
+    pub(crate) max_keys: Option<usize>,
+    /// True if the server keeps waiters in order. Otherwise they poll and listen for releases.
+    pub(crate) has_wait_queues: bool,
+    /// True if the backend does no I/O, so its futures are ready on the first poll.
+    pub(crate) is_in_process: bool,
+    /// Overrides [`capabilities::RENEWAL_WINDOW`]: how early a renewal may be sent to join a batch.
+    pub(crate) long_renewal_window: Option<Duration>,
+    /// Retries failed releases in the background. A shutdown waits for these retries.
+    ///
+    /// The backend also gets its background runtime through this field: [`ReleaseRetries::start`]
+    /// stores the runtime in a reference that the backend shares.
+    pub(crate) releases: ReleaseRetries,
+}
+
+/// A request to release the lock `name`, whoever holds it.
+#[derive(Clone, Copy)]
+pub(crate) struct ForceRelease<'a> {
+    pub(crate) name: &'a str,
+    /// The operator's name, which [`Admin::released_by`] reports later.
+    pub(crate) by: &'a str,
+    /// If this owner token is set and does not hold the lock, nothing is released.
+    pub(crate) only: Option<&'a str>,
+}
+
+/// What operators can do with a backend: inspect, list and force-release locks.
+///
+/// The implementations retry transient errors until the timeout.
+pub(crate) trait Admin: Send + Sync {
+    /// Reads the lock `name`. Returns `None` if it is free.
+    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>>;
+
+    /// Lists the locks whose names begin with `prefix`, in pages of varying size. The time to read
+    /// a page does not depend on the total number of locks. A lock that is acquired or released
+    /// during the listing may be missing.
+    fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>>;
+
+    /// Releases a lock, and notifies its waiters. Returns false if nothing was released.
+    fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool>;
+
+    /// Returns who force-released this claim's lock, or `None` if nobody did or it is unknown.
+    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>>;
+
+    /// Returns a view of all namespaces for the CLI, if the backend supports it.
+    #[cfg(feature = "__admin")]
+    fn all_namespaces(&self) -> Option<Box<dyn AllNamespaces>> {
+        None
+    }
+}
+
+/// What a scan of the server looks for.
+#[cfg(feature = "__admin")]
+#[derive(Clone, Copy)]
+pub enum Search<'a> {
+    /// Only the namespaces in use.
+    Namespaces,
+    /// The namespaces, locks and periodic jobs, at least those with this prefix.
+    Everything(&'a str),
+    /// The names of the locks of periodic jobs, and at least their namespaces.
+    Schedules,
+}
+
+/// One page of a scan.
+#[cfg(feature = "__admin")]
+#[derive(Default)]
+pub struct SearchPage {
+    /// The namespaces that this page shows to be in use.
+    pub namespaces: Vec<String>,
+    /// The names of locks that may be held.
+    pub names: Vec<String>,
+    /// The names of the locks of periodic jobs.
+    pub schedules: Vec<String>,
+    /// About how many keys the server has scanned for this page, or 0 if it has an index.
+    pub scanned: u64,
+}
+
+/// Access to a backend's locks across namespaces.
+#[cfg(feature = "__admin")]
+pub(crate) trait AllNamespaces: Send + Sync {
+    fn search(&self, wanted: Search<'_>) -> BoxStream<'static, BackendResult<SearchPage>>;
+
+    /// Returns true if the source of fencing tokens for the lock `name` exists. A backend whose
+    /// search for namespaces is cheap need not look.
+    fn has_fences<'a>(&'a self, _name: &'a str) -> BackendFuture<'a, bool> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
+
+    /// Reads the named locks in `namespace`, omitting any that are now free.
+    fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>>;
+
+    /// Returns a backend for `namespace` that shares this backend's connections.
+    fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend>;
 }

@@ -9,7 +9,7 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Acquired;
+use super::replies::Acquired;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::try_join3;
 
-use super::{BackendFuture, Subscription};
+use super::replies::BackendFuture;
+use super::subscription::Subscription;
 
 /// The server's time, and a record.
 pub(crate) type TimedRecord = (u64, Option<Record>);

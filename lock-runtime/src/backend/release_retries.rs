@@ -11,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
+use super::claim::Claim;
+use super::error::{Applied, BackendError, BackendErrorKind, BackendResult, runtime_ended};
 use super::released_claims::ReleasedClaims;
-use super::{
-    AfterRelease, Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, Claim, REPLY_TIMEOUT,
-    Released, runtime_ended,
-};
+use super::replies::{BackendFuture, REPLY_TIMEOUT, Released};
+use super::requests::AfterRelease;
 use crate::background::backoff::doubling_delays;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};

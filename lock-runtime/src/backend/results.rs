@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::{AfterRelease, BackendError, BackendFuture, Claim};
+use super::claim::Claim;
+use super::error::BackendError;
+use super::replies::BackendFuture;
+use super::requests::AfterRelease;
 use crate::backend::result_record::NewResult;
 
 /// A request to cache the result of a call, even if its claim no longer holds the lock.

@@ -1,6 +1,7 @@
 //! Subscriptions, through which a backend notifies waiters and workers.
 
-use super::{BoxFuture, Claim};
+use super::claim::Claim;
+use super::replies::BoxFuture;
 use crate::fence::Fence;
 
 #[derive(Debug, Clone, Copy)]

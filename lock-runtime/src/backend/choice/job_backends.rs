@@ -7,7 +7,8 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use crate::backend::capabilities::{Capabilities, require};
+use crate::backend::Capabilities;
+use crate::backend::capabilities::require;
 use crate::backend::jobs::JobBackend;
 use crate::backend::memory::jobs::MemoryJobBackend;
 #[cfg(feature = "postgres")]
