@@ -19,7 +19,7 @@ fn each_layer_imports_only_lower_layers() {
     let layers = layers();
     let mut findings = Vec::new();
     for file in sources("lock-runtime/src") {
-        if file.module == ["lib"] || file.module[0] == "guide" {
+        if file.module.is_empty() || file.module[0] == "guide" {
             continue;
         }
         let Some((layer, own)) = place(&layers, &file.module) else {
@@ -41,7 +41,8 @@ fn each_layer_imports_only_lower_layers() {
 
 #[test]
 fn modules_of_folder_have_no_import_cycle() {
-    let modules = [
+    let runtime = sources("lock-runtime/src");
+    let listed = [
         "acquire",
         "lease",
         "background",
@@ -50,44 +51,61 @@ fn modules_of_folder_have_no_import_cycle() {
         "jobs/enqueue",
         "jobs/worker",
     ];
-    let folders = modules.map(|module| (format!("lock-runtime/src/{module}"), segments(module, "/")));
-    let crates = ["lock-macros/src", "xtask/src"].map(|folder| (folder.to_owned(), Vec::new()));
-    for (folder, prefix) in folders.iter().chain(&crates) {
-        // A capitalized name is a type in the folder's `mod.rs`.
-        let name = |path: &[String]| match path.get(prefix.len()) {
-            Some(name) if name.starts_with(char::is_lowercase) => name.clone(),
-            Some(_) | None => "mod".to_owned(),
-        };
-        let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for file in sources(folder) {
-            let own = name(&file.module);
-            let imported = file.imports.iter().filter(|import| import.path.starts_with(prefix));
-            let others = imported
-                .map(|import| name(&import.path))
-                .filter(|name| *name != own && name != "tests");
-            imports.entry(own.clone()).or_default().extend(others);
-        }
-        assert!(imports.len() > 3, "{folder}: nothing was read");
-        // Remove the files that import nothing, until only cycles and their importers are left.
-        while let Some(done) = imports
-            .iter()
-            .find_map(|(name, to)| to.is_empty().then(|| name.clone()))
-        {
-            imports.remove(&done);
-            imports.values_mut().for_each(|to| {
-                to.remove(&done);
-            });
-        }
-        assert_none(
-            "a cycle of imports",
-            imports.iter().map(|(name, to)| format!("{folder}/{name} → {to:?}")),
-        );
+    let mut folders = BTreeSet::from(listed.map(|folder| segments(folder, "/")));
+    let below_backend = runtime
+        .iter()
+        .filter(|file| file.module.len() > 1 && file.module[0] == "backend");
+    folders.extend(below_backend.map(|file| file.module[..file.module.len() - 1].to_vec()));
+    assert!(folders.len() > listed.len(), "no folder of `backend` was found");
+
+    let mut findings: Vec<_> = folders.iter().flat_map(|folder| cycles(&runtime, folder)).collect();
+    for folder in ["lock-macros/src", "xtask/src"] {
+        let cycles = cycles(&sources(folder), &[]);
+        findings.extend(cycles.iter().map(|cycle| format!("{folder}{cycle}")));
     }
+    assert_none("a cycle of imports", findings);
+}
+
+/// Describes the modules of `folder` that are part of a cycle, or between two cycles. A folder
+/// below it counts as one module. A re-export is an import, but a `mod` declaration is none.
+fn cycles(sources: &[Source], folder: &[String]) -> Vec<String> {
+    let files: Vec<_> = sources.iter().filter(|file| file.module.starts_with(folder)).collect();
+    let modules: BTreeSet<_> = files.iter().filter_map(|file| file.module.get(folder.len())).collect();
+    assert!(!modules.is_empty(), "{folder:?}: nothing was read");
+    // Any other name is an item of the folder's `mod.rs`.
+    let name = |path: &[String]| {
+        let module = path.get(folder.len()).and_then(|name| modules.get(name));
+        module.map_or("mod", |name| name.as_str())
+    };
+    let mut imports: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for file in files {
+        let own = name(&file.module);
+        let paths = file.imports.iter().map(|import| &import.path);
+        let inside = paths.filter(|path| path.starts_with(folder) && !is_test(path));
+        let others = inside.map(|path| name(path)).filter(|name| *name != own);
+        imports.entry(own).or_default().extend(others);
+    }
+    // Remove the modules that import nothing or that nothing imports, until none is left.
+    while let Some(done) = imports
+        .keys()
+        .copied()
+        .find(|name| imports[name].is_empty() || imports.values().all(|to| !to.contains(name)))
+    {
+        imports.remove(done);
+        for to in imports.values_mut() {
+            to.remove(done);
+        }
+    }
+    let folder = folder.join("/");
+    imports
+        .iter()
+        .map(|(name, to)| format!("{folder}/{name} → {to:?}"))
+        .collect()
 }
 
 struct Source {
     path: String,
-    /// `["lease", "state"]` for `lease/state/mod.rs`.
+    /// `["lease", "state"]` for `lease/state/mod.rs`. Empty for the root of a crate.
     module: Vec<String>,
     imports: Vec<Import>,
 }
@@ -100,64 +118,106 @@ struct Import {
 
 /// The files of a folder, without their tests.
 fn sources(folder: &str) -> Vec<Source> {
-    let all = files(folder, ".rs").into_iter();
-    let is_test = |file: &File| {
-        let path = &file.path;
-        path.ends_with("/tests.rs") || path.contains("/tests/") || path.contains("/test_") || path.contains("/mock_")
-    };
-    all.filter(|file| !is_test(file)).map(|file| source(&file)).collect()
+    let all = files(folder, ".rs");
+    all.iter().map(source).filter(|file| !is_test(&file.module)).collect()
 }
 
+fn is_test(path: &[String]) -> bool {
+    path.iter()
+        .any(|name| name == "tests" || name.starts_with("test_") || name.starts_with("mock_"))
+}
+
+/// Relies on rustfmt: an inline module ends at the first `}` with its own indentation.
 fn source(file: &File) -> Source {
-    let (_, module) = file.path.trim_end_matches(".rs").split_once("/src/").unwrap();
-    let tests = file
-        .text
-        .lines()
-        .position(|line| line == "mod tests {")
-        .unwrap_or(usize::MAX);
-    let code = file.code().take_while(|(number, _)| *number <= tests);
-    // Skip an indented `use super::`, which is in an inline module and refers to the same file.
-    let code = code.filter(|(_, line)| !(line.starts_with(' ') && line.contains("use super::")));
-    let module = segments(module.trim_end_matches("/mod"), "/");
+    let module = match file.path.trim_end_matches(".rs").split_once("/src/").unwrap() {
+        (_, "lib" | "main") => Vec::new(),
+        (_, path) => segments(path.trim_end_matches("/mod"), "/"),
+    };
+    let declared = file
+        .code()
+        .filter_map(|(_, line)| item(line, "mod ")?.strip_suffix(';'));
+    let children: Vec<_> = declared.collect();
+    let mut scope = module.clone();
+    let mut inline_module_ends = Vec::new();
+    let mut imports = Vec::new();
+    let mut lines = file.code().take_while(|(_, line)| *line != "mod tests {");
+    while let Some((line, code)) = lines.next() {
+        let mut paths = Vec::new();
+        if let Some(name) = item(code, "mod ").and_then(|rest| rest.strip_suffix(" {")) {
+            let indentation = code.strip_suffix(code.trim_start()).unwrap();
+            inline_module_ends.push(format!("{indentation}}}"));
+            scope.push(name.to_owned());
+        } else if inline_module_ends.pop_if(|end| end == code).is_some() {
+            scope.pop();
+        } else if let Some(tree) = item(code, "use ") {
+            let mut tree = tree.to_owned();
+            while tree.matches('{').count() > tree.matches('}').count() {
+                tree += lines.next().unwrap().1;
+            }
+            paths = paths_of_use(&tree);
+        } else {
+            let words = without_visibility(code).split(|c: char| !matches!(c, ':' | '_' | '$') && !c.is_alphanumeric());
+            paths.extend(words.map(str::to_owned));
+        }
+        let resolved = paths.iter().filter_map(|path| resolve(&scope, &children, path));
+        imports.extend(resolved.map(|path| Import { line, path }));
+    }
     Source {
         path: file.path.clone(),
-        imports: code.flat_map(|(number, line)| imports(&module, number, line)).collect(),
         module,
+        imports,
     }
 }
 
-/// The paths in one line of `module` that begin with `crate`, `super` or `self`.
-fn imports(module: &[String], line: usize, code: &str) -> Vec<Import> {
-    let paths = code.split(|c: char| !matches!(c, ':' | '_' | '$') && !c.is_alphanumeric());
-    // `use crate::{a, b};` names two modules.
-    let group = code
-        .strip_prefix("use crate::{")
-        .and_then(|rest| rest.strip_suffix("};"));
-    let grouped = segments(group.unwrap_or_default(), ", ").into_iter();
-    let grouped = grouped.map(|name| Import { line, path: vec![name] });
-    let resolve = |path: &str| {
-        let mut resolved = module.to_vec();
-        for segment in segments(path, "::") {
-            match &*segment {
-                "crate" => resolved.clear(),
-                "super" => drop(resolved.pop()),
-                "self" => {}
-                _ => resolved.push(segment),
-            }
+/// Returns what follows `keyword`, if the line begins such an item.
+fn item<'a>(line: &'a str, keyword: &str) -> Option<&'a str> {
+    without_visibility(line).strip_prefix(keyword)
+}
+
+/// The path in `pub(in crate::backend)` imports nothing.
+fn without_visibility(line: &str) -> &str {
+    let line = line.trim_start();
+    match line.strip_prefix("pub(").and_then(|rest| rest.split_once(") ")) {
+        Some((_, rest)) => rest,
+        None => line.strip_prefix("pub ").unwrap_or(line),
+    }
+}
+
+/// Turns `a::{b, c::{D, E as F}};` into `a::b`, `a::c::D` and `a::c::E`.
+fn paths_of_use(tree: &str) -> Vec<String> {
+    let mut groups = Vec::new();
+    let mut paths = Vec::new();
+    for part in tree.split_inclusive(['{', '}', ',', ';']) {
+        let name = part.trim_end_matches(['{', '}', ',', ';']).split_whitespace().next();
+        if part.ends_with('{') {
+            groups.push(name.unwrap_or_default());
+        } else if let Some(name) = name {
+            paths.push(groups.concat() + name);
         }
-        Import { line, path: resolved }
-    };
-    let is_ours = |path: &&str| {
-        ["crate::", "super::", "self::"]
-            .iter()
-            .any(|start| path.starts_with(start))
-    };
+        if part.ends_with('}') {
+            groups.pop();
+        }
+    }
     paths
-        .filter(is_ours)
-        .map(resolve)
-        .filter(|import| !import.path.is_empty())
-        .chain(grouped)
-        .collect()
+}
+
+/// Resolves a path in the module `scope`, if it begins with `crate`, `super`, `self` or one of the
+/// `children` that the file declares.
+fn resolve(scope: &[String], children: &[&str], path: &str) -> Option<Vec<String>> {
+    let (first, _) = path.split_once("::")?;
+    if !["crate", "super", "self"].contains(&first) && !children.contains(&first) {
+        return None;
+    }
+    let mut resolved = scope.to_vec();
+    for segment in segments(path, "::") {
+        match &*segment {
+            "crate" => resolved.clear(),
+            "super" => drop(resolved.pop()),
+            "self" => {}
+            _ => resolved.push(segment),
+        }
+    }
+    Some(resolved).filter(|path| !path.is_empty())
 }
 
 fn segments(path: &str, between: &str) -> Vec<String> {
@@ -207,4 +267,39 @@ fn import_parser_resolves_paths_and_skips_comments_and_tests() {
         .map(|import| Some(place(&layers, &import.path)?.1))
         .collect();
     assert_eq!(names, [Some("lease"), None, Some("backend")]);
+}
+
+/// Returns the cycles of a folder `a` with these files.
+fn cycles_of(files: &[(&str, &str)]) -> Vec<String> {
+    let parse = |&(name, text): &(&str, &str)| {
+        source(&File {
+            path: format!("lock-runtime/src/a/{name}.rs"),
+            text: text.to_owned(),
+        })
+    };
+    cycles(&files.iter().map(parse).collect::<Vec<_>>(), &["a".to_owned()])
+}
+
+#[test]
+fn cycle_through_group_of_imports_is_found() {
+    let group = "pub(crate) use super::{\n    d::{self, D},\n    c::C as _,\n};";
+    let found = cycles_of(&[("b", group), ("c", "use crate::a::{b, d};"), ("d", "")]);
+    assert_eq!(found, [r#"a/b → {"c"}"#, r#"a/c → {"b"}"#]);
+}
+
+#[test]
+fn cycle_through_function_of_mod_file_is_found() {
+    let found = cycles_of(&[("mod", "mod b;\nfn ready() { b::run() }"), ("b", "use super::ready;")]);
+    assert_eq!(found, [r#"a/b → {"mod"}"#, r#"a/mod → {"b"}"#]);
+}
+
+#[test]
+fn declarations_visibility_and_inline_modules_make_no_cycle() {
+    let inline = "pub(in crate::a) struct B;\nmod inner {\n    fn b() -> super::B {}\n}";
+    let found = cycles_of(&[
+        ("mod", "mod b;\nmod c;\nuse self::b::B;"),
+        ("b", inline),
+        ("c", "use super::B;"),
+    ]);
+    assert_eq!(found, [""; 0]);
 }
