@@ -60,10 +60,8 @@ impl<'a> Commands<'a> {
         eventually_blocking("the mark is seen", BELOW_DEFAULT_WAIT, || marked().is_some());
         let end = marked().unwrap();
         let mut lines: Vec<_> = self.lines.lock().unwrap().drain(..=end).collect();
-        // Each of up to two managers looks for a replica when it connects, and then once a second.
-        let checks = lines
-            .extract_if(.., |line| line.contains(r#""INFO" "replication""#))
-            .count();
+        // Each of up to two managers looks at the server when it connects, and then once a second.
+        let checks = lines.extract_if(.., |line| line.ends_with(r#""INFO""#)).count();
         assert!(checks as u64 <= 2 * (self.began.elapsed().as_secs() + 2), "{checks}");
         lines
             .iter()

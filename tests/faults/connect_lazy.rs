@@ -97,7 +97,7 @@ async fn calls_fail_until_password_is_accepted() {
 }
 
 #[tokio::test]
-async fn server_is_checked_only_once_across_reconnects() {
+async fn scripts_are_tested_only_once_across_reconnects() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect_lazy(proxy.url()).unwrap();
@@ -106,8 +106,8 @@ async fn server_is_checked_only_once_across_reconnects() {
     }
     proxy.cut();
     works(&manager).await;
-    // Only the check sends INFO without a section.
-    assert_eq!(proxy.requests_with("*1\r\n$4\r\nINFO\r\n"), 1);
+    // That test ends with TIME.
+    assert_eq!(proxy.requests_with("*1\r\n$4\r\nTIME\r\n"), 1);
 }
 
 #[tokio::test]

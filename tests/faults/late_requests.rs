@@ -189,11 +189,11 @@ async fn resent_force_release_does_not_affect_next_holder() {
     let forced = spawn(async move { operator.force_release("job").await });
     let next = direct.lock("job").ttl(LONG).wait(TIMEOUT);
     let next = next.renew_every(ms(100)).acquire().await.unwrap();
+    proxy.thaw();
     eventually("the release is sent again", TIMEOUT, async || {
         proxy.requests_with(&release) == 2
     })
     .await;
-    proxy.thaw();
     match within(CALL_TIMEOUT, "the forced release", forced).await.unwrap() {
         Ok(there_was_one) => assert!(there_was_one),
         Err(error) => assert!(error.is_unavailable(), "{error:?}"),

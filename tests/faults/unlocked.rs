@@ -133,12 +133,12 @@ async fn calls_run_while_pgbouncer_turns_clients_away() {
 
 #[tokio::test]
 async fn long_outage_costs_only_second_attempt_although_server_reports_conflicts() {
-    let refusals: [&[&str]; 2] = [&["CONFIG", "SET", "maxmemory", "1"], &["REPLICAOF", "127.0.0.1", "1"]];
-    let outage = async |refusal| {
+    let refusals = ["maxmemory", "min-replicas-to-write"].map(|setting| ["CONFIG", "SET", setting, "1"]);
+    let outage = async |refusal: [&str; 4]| {
         let fixture = Fixture::remote(Topology::Redis, RTT).await;
         let locks = fixture.manager();
         let _held = locks.lock("order:0").ttl(LONG).acquire().await.unwrap();
-        fixture.server().unwrap().cli(refusal);
+        fixture.server().unwrap().cli(&refusal);
         for _ in 0..2 {
             assert!(!is_locked(locks, 1).await.unwrap());
         }

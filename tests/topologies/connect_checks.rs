@@ -4,16 +4,9 @@ use lock_runtime::LockManager;
 use lock_tests::{Proxy, RedisServer, Replication, within};
 use tracing::Level;
 
-use crate::collector::{self, until_event, until_warning};
+use crate::collector::{self, until_warning};
 use crate::rewriting_proxy::{rewriting_proxy_url, with_clock_behind, with_version};
-use crate::support::{CALL_LIMIT, assert_acquires, manager};
-
-/// Starts a server that may evict locks when its memory is full.
-fn evicting_server() -> RedisServer {
-    RedisServer::start_with(|config| {
-        config.set("maxmemory-policy", "allkeys-lru").set("maxmemory", "1gb");
-    })
-}
+use crate::support::{CALL_LIMIT, assert_acquires, connect_error, enqueue, manager};
 
 /// Returns the warnings and errors that name this server.
 fn warnings_of(server: &RedisServer) -> Vec<String> {
@@ -47,23 +40,6 @@ async fn connecting_to_replica_fails_or_warns() {
     };
     assert!(text.contains("replica") && text.contains("master"), "{text}");
     assert!(text.contains(&replica.port().to_string()), "{text}");
-}
-
-#[tokio::test]
-async fn denied_server_checks_are_logged_without_warning() {
-    collector::install();
-    let server = evicting_server();
-    let rules = ["~lock:*", "&lock:*", "+@all", "-INFO", "-CONFIG"];
-    server.user("locker", "correct-horse", &rules);
-    let url = server.url_with("locker:correct-horse@", "");
-    assert_acquires(&manager(&url, "one").await, "job").await;
-    let port = server.port().to_string();
-    until_event(Level::INFO, "the denied commands", |text| {
-        text.contains(&port) && (text.contains("INFO") || text.contains("CONFIG"))
-    })
-    .await;
-    let warnings = warnings_of(&server);
-    assert!(warnings.is_empty(), "unexpected warnings: {warnings:?}");
 }
 
 #[tokio::test]
@@ -125,5 +101,41 @@ async fn replica_node_of_valkey_cluster_is_accepted() {
         let as_valkey = as_valkey.replace("server_mode:standalone", "server_mode:cluster   ");
         as_valkey.replace("role:master", "role:slave ")
     });
-    assert_acquires(&manager(&url, "one").await, "job").await;
+    assert!(manager(&url, "one").await.inspect("job").await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn active_replica_of_keydb_is_refused() {
+    let server = RedisServer::start();
+    let url = rewriting_proxy_url(&server, |reply| {
+        reply.replace("role:master\r\nconnected_slaves:0", "role:active-replica\r\nslaves:000")
+    });
+    let error = connect_error(&url).await;
+    assert!(error.to_string().contains("`active-replica`"), "{error}");
+    assert_eq!(error.retry_after(), None);
+}
+
+#[tokio::test]
+async fn replica_that_cannot_be_judged_is_one_warning() {
+    collector::install();
+    let (pair, link) = Replication::with_link();
+    link.freeze();
+    let port = format!("port={}", pair.replicas[0].port());
+    // As Dragonfly, Kvrocks and Redis Enterprise list it.
+    for (field, forged) in [
+        ("master_repl_offset".to_owned(), "master_repl_______"),
+        (",state=".to_owned(), ",_____="),
+        (port, "port=00000"),
+    ] {
+        let url = rewriting_proxy_url(&pair.master, move |reply| reply.replace(&field, forged));
+        let locks = manager(&url, "one").await;
+        assert_acquires(&locks, "job").await;
+        enqueue(&locks).await.unwrap();
+        let mut warnings = collector::texts(Level::WARN);
+        warnings.retain(|text| text.contains(url.trim_start_matches("redis://")));
+        assert!(
+            matches!(&warnings[..], [one] if one.contains("does not tell")),
+            "{warnings:?}"
+        );
+    }
 }

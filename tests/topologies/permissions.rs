@@ -167,10 +167,10 @@ async fn sentinel_master_needs_role_and_wait() {
 }
 
 #[tokio::test]
-async fn cluster_needs_cluster_slots_and_asking() {
+async fn cluster_needs_cluster_slots_nodes_and_asking() {
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
-        create_user(node, &["CLUSTER|SLOTS", "ASKING"]);
+        create_user(node, &["CLUSTER|SLOTS", "CLUSTER|NODES", "ASKING"]);
     }
     assert_lifecycle_at(&cluster.url_with(CREDENTIALS, ""), cluster.nodes()).await;
     for node in cluster.nodes() {

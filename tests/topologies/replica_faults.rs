@@ -109,21 +109,6 @@ async fn renewals_do_not_share_connection_with_wait() {
 }
 
 #[tokio::test]
-async fn slow_replica_delays_calls_but_fails_none() {
-    let (pair, link) = Replication::with_link();
-    let locks = manager(&pair.master.url(), "one").await;
-    link.set_rtt(ms(700));
-    let caller = async |number| {
-        for round in 0..3 {
-            let key = format!("job:{number}:{round}");
-            let _guard = locks.lock(key.as_str()).acquire().await.unwrap();
-            assert!(pair.replicas[0].exists(&format!("lock:{key}")));
-        }
-    };
-    join_all((0..5).map(caller)).await;
-}
-
-#[tokio::test]
 async fn failover_to_lagging_replica_loses_nothing_that_was_confirmed() {
     let (mut pair, link) = Replication::with_link();
     let locks = manager(&pair.master.url(), "one").await;

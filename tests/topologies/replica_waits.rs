@@ -245,8 +245,10 @@ async fn denied_or_missing_wait_is_only_warning() {
     lacking.replicas.push(RedisServer::start_with(|config| {
         config.replica_of(lacking.master.port());
     }));
-    eventually("the replica is online", TIMEOUT, async || {
-        lacking.master.cli(&["INFO", "replication"]).contains("state=online")
+    eventually("the replica has acknowledged", TIMEOUT, async || {
+        lacking.master.cli(&["PUBLISH", "another", "write"]);
+        let info = lacking.master.cli(&["INFO", "replication"]);
+        info.contains("state=online") && !info.contains(",offset=0,")
     })
     .await;
     for (master, login) in [(&denying.master, "locker:secret@"), (&lacking.master, "")] {
@@ -265,7 +267,7 @@ async fn user_with_role_but_without_info_waits_for_replica() {
     pair.master.user("locker", "secret", &["~*", "&*", "+@all", "-info"]);
     let locks = manager(&pair.master.url_with("locker:secret@", ""), "one").await;
     link.freeze();
-    assert_waits_for(&link, enqueue(&locks)).await.unwrap();
+    let _guard = assert_waits_for(&link, locks.lock("job").acquire()).await.unwrap();
 }
 
 #[tokio::test]

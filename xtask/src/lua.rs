@@ -14,8 +14,8 @@ const REDIS: &str = "lock-runtime/src/backend/redis";
 const DECLARATIONS: [(&str, &str); 4] = [
     ("scripts.rs", "lua"),
     ("jobs/scripts.rs", "jobs"),
-    ("client/script.rs", "client"),
-    ("client/replication/confirmation.rs", "client/replication"),
+    ("master/script_call.rs", "master"),
+    ("master/waits.rs", "master"),
 ];
 
 /// # Errors

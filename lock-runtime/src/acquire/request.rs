@@ -57,7 +57,7 @@ impl Request {
             max_wait: options.wait.holder.unwrap_or_default(),
             // The request's `Lookup` sets the limit.
             max_result_len: options.accepts_result.then_some(0),
-            may_exceed_memory_limit: options.lease.properties().may_exceed_memory_limit,
+            is_for_stored_job: options.lease.properties().is_for_stored_job,
             ..AcquireRequest::new(options.lease.expiry_after(Duration::ZERO))
         };
         Self {

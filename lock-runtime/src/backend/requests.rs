@@ -23,9 +23,9 @@ pub(crate) struct AcquireRequest {
     pub(crate) max_wait: Duration,
     /// For a call with `once`: the longest cached result, in bytes, that the reply may contain.
     pub(crate) max_result_len: Option<usize>,
-    /// True for a job's lock. A full server must grant it, because only a job that runs frees
-    /// memory.
-    pub(crate) may_exceed_memory_limit: bool,
+    /// True for a job's lock. A server that is full, or refused for its settings, must grant it:
+    /// only a job that runs frees memory, and is safe from a loss.
+    pub(crate) is_for_stored_job: bool,
     /// `None` if the claim does not join the wait queue.
     pub(crate) queue: Option<QueueRequest>,
 }
@@ -37,7 +37,7 @@ impl AcquireRequest {
             waited: Duration::ZERO,
             max_wait: Duration::ZERO,
             max_result_len: None,
-            may_exceed_memory_limit: false,
+            is_for_stored_job: false,
             queue: None,
         }
     }

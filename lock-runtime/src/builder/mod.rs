@@ -168,7 +168,8 @@ impl LockManagerBuilder {
     }
 
     /// Sets how many Redis replicas must have a new lease, job or `once` result before it counts
-    /// (Redis command `WAIT`). With 0, the manager waits for no replica.
+    /// (Redis command `WAIT`), and likewise a cancellation, a retry or a `forget`. With 0, the
+    /// manager waits for no replica, and for no failover that a sentinel reports.
     ///
     /// By default, it waits for one replica if the master has one, and goes on without a replica
     /// that has disconnected or stalled. With this option, it never does: if too few replicas
@@ -189,8 +190,7 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     pub fn min_replicas(mut self, replicas: usize) -> Self {
-        self.settings.min_replicas = replicas;
-        self.settings.has_min_replicas = true;
+        self.settings.min_replicas = Some(replicas);
         self
     }
 
@@ -199,14 +199,15 @@ impl LockManagerBuilder {
     ///
     /// | server | what is refused |
     /// | --- | --- |
-    /// | Redis with `maxmemory` and a policy that evicts keys | everything |
-    /// | Redis with neither AOF nor a replica | `once`, `"queue"` and `enqueue` |
+    /// | Redis with `maxmemory` and a policy that evicts keys | `connect` and all calls |
+    /// | Redis without AOF, unless it is a managed service with a replica | `once`, `"queue"` and `enqueue` |
+    /// | Redis whose user may not run `INFO` | the same |
     /// | Pgpool-II that reads from a standby after a write | everything |
     ///
     /// The error is [`LockError::Unavailable`], and says how to mend the server. It is no outage,
     /// so `on_unavailable = "run"` runs nothing. A server that does not report its settings is
-    /// accepted. The manager checks until the server has passed once, so a mended server needs no
-    /// restart of your service, and a failover causes no refusal.
+    /// accepted. A mended server needs no restart of your service. On Redis, a running manager also
+    /// refuses new calls once a setting has changed for the worse.
     ///
     /// Turn the check off only if two holders, a lost job or a second run are acceptable. A store
     /// connects by itself, so that of MySQL takes `?check_durability=false` in its own URL.

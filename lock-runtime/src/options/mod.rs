@@ -140,19 +140,24 @@ impl Role {
             is_logged_as_election: false,
             polling: Polling::Prompt,
             returns_to_position: false,
-            may_exceed_memory_limit: false,
+            is_for_stored_job: false,
         };
         match self {
             Self::Call => call,
-            Self::LowerLockOfJob | Self::Tick => Properties {
+            Self::Tick => Properties {
                 is_supervised: true,
+                ..call
+            },
+            Self::LowerLockOfJob => Properties {
+                is_supervised: true,
+                is_for_stored_job: true,
                 ..call
             },
             Self::Job => Properties {
                 is_supervised: true,
                 polling: Polling::Parked,
                 returns_to_position: true,
-                may_exceed_memory_limit: true,
+                is_for_stored_job: true,
                 ..call
             },
             Self::Leader => Properties {
@@ -179,8 +184,8 @@ pub(crate) struct Properties {
     pub(crate) polling: Polling,
     /// A waiter that gives up comes back later with the same arrival time.
     pub(crate) returns_to_position: bool,
-    /// The lock is granted even by a server that is out of memory, because the body frees some.
-    pub(crate) may_exceed_memory_limit: bool,
+    /// The lock is granted even by a server that is out of memory, or refused for its settings.
+    pub(crate) is_for_stored_job: bool,
 }
 
 /// How often a waiter polls. `acquire/polls.rs` has the intervals.

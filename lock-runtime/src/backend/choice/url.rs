@@ -245,7 +245,7 @@ fn missing_feature(server: &str, feature: &str) -> LockError {
 }
 
 fn open_memory(url: &Url, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
-    if settings.min_replicas > 0 {
+    if settings.min_replicas > Some(0) {
         let reason = "`memory://` has no replicas; leave this option out";
         return Err(LockError::invalid_option(None, "min_replicas", reason));
     }

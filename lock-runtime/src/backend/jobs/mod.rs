@@ -528,6 +528,11 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// A batch that was stored adds no job if it arrives again.
     fn enqueue(&self, batch: &[NewJob], timeout: Duration) -> BackendFuture<'_, EnqueueReply>;
 
+    /// Fails as [`enqueue`](Self::enqueue) would, if the server's settings would lose jobs.
+    fn check_durability(&self, _timeout: Duration) -> BackendFuture<'_, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 

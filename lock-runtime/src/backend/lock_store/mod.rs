@@ -51,7 +51,7 @@ impl LockStoreBackend {
     /// thread cannot start.
     pub(crate) fn new(store: Arc<dyn DynStore>, settings: &BackendSettings) -> Result<Self, LockError> {
         let for_urls = [
-            ("min_replicas", settings.min_replicas > 0),
+            ("min_replicas", settings.min_replicas > Some(0)),
             ("tls", settings.tls.is_some()),
             ("credentials", settings.credentials.is_some()),
         ];

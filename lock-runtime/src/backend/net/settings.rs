@@ -23,8 +23,7 @@ pub(crate) struct BackendSettings {
     pub(crate) credentials: Option<Credentials>,
     /// A PostgreSQL URL that bypasses the connection pooler, used to listen for releases.
     pub(crate) notifications_url: Option<String>,
-    pub(crate) min_replicas: usize,
-    pub(crate) has_min_replicas: bool,
+    pub(crate) min_replicas: Option<usize>,
     /// False if the application accepts a server whose settings can lose data.
     pub(crate) check_durability: bool,
     /// Whether to leave a contended Redis lock free occasionally, so that polling clients of other
@@ -47,8 +46,7 @@ impl Default for BackendSettings {
             tls_client: Arc::default(),
             credentials: None,
             notifications_url: None,
-            min_replicas: 0,
-            has_min_replicas: false,
+            min_replicas: None,
             check_durability: true,
             turns_for_pollers: None,
             is_operator: false,

@@ -100,7 +100,7 @@ impl PostgresBackend {
         settings: &BackendSettings,
     ) -> Result<Self, LockError> {
         let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
-        if settings.min_replicas > 0 {
+        if settings.min_replicas > Some(0) {
             let reason = "this option applies only to Redis; remove it, and set `synchronous_standby_names` on the \
                           PostgreSQL server instead";
             return Err(invalid_option("min_replicas", reason.to_owned()));

@@ -8,12 +8,12 @@ use redis::Value;
 
 use super::acquire_arguments::AcquireArguments;
 use super::client::batch::{Operation, Replies};
-use super::client::connection::{CommandError, Connection};
-use super::client::posted::Sent;
-use super::client::replication::confirmation::Writes;
-use super::client::script::{Purpose, ScriptCall};
-use super::client::topology::unsplit;
+use super::client::connection::CommandError;
+use super::master::link::{Link, Sent};
+use super::master::script_call::ScriptCall;
+use super::master::terms::{Requires, Stake, Terms};
 use super::scripts::{ACQUIRE, ACQUIRE_FOR_JOB, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE};
+use super::topology::unsplit;
 use super::{RedisBackend, millis, reply};
 use crate::backend::cleanup::{self, AcquireGuard};
 use crate::backend::posted::{Post, Success};
@@ -29,51 +29,40 @@ use crate::holder::is_shared;
 /// A call with a `max_wait` up to this long may have no time for a second request.
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 
-type InFlight = cleanup::InFlight<Connection>;
+type InFlight = cleanup::InFlight<Link>;
 
 impl RedisBackend {
     pub(super) fn post_acquire(&self, claim: &Claim, request: &AcquireRequest, post: Post<'_>) {
-        // Only a task can wait for the check that `once` needs.
-        if request.max_result_len.is_some() && !self.0.durability.has_passed_persistence() {
-            return post.decline();
-        }
-        let Some(connection) = self.0.topology.open_connection(claim.name(), Some(post.runtime)) else {
+        let Some(link) = self.0.topology.open_link(claim.name()) else {
             return post.decline();
         };
-        let writes = self.writes_of(claim, request);
-        if self.may_set(claim, request, &connection) {
+        let stream = self.fence_stream(claim.name());
+        let terms = terms_of(request, &stream);
+        if self.may_set(claim, request, &link) {
             claim.value.with_parts(|value| {
                 let set = Operation::SetNx {
                     key: claim.name(),
                     value,
                     ttl_ms: millis(request.ttl),
-                    stream: &self.fence_stream(claim.name()),
-                    has_pttl: !connection.is_busy(post.now),
+                    stream: &stream,
+                    has_pttl: !link.connection().is_busy(post.now),
                 };
-                connection.post_confirmed(set, &writes, granted_by_set, post);
+                link.post(set, terms, None, granted_by_set, post);
             });
         } else {
-            let script = connection.command_for(self.acquire_script(claim, request));
-            connection.post_confirmed(Operation::Commands(&script), &writes, granted_by_script, post);
+            let script = link.command_for(self.acquire_script(claim, request));
+            link.post(Operation::Commands(&script), terms, None, granted_by_script, post);
         }
     }
 
     /// A plain SET ignores the wait queue, so use it only if the lock is never free while it has
     /// waiters. That rules out `hold_at_least`, which ends by expiry, and `turns_for_pollers`.
-    fn may_set(&self, claim: &Claim, request: &AcquireRequest, connection: &Connection) -> bool {
+    fn may_set(&self, claim: &Claim, request: &AcquireRequest, link: &Link) -> bool {
         claim.is_plain()
             && request.max_result_len.is_none()
             && claim.value.long_hold.is_none()
             && !self.0.turns_for_pollers
-            && connection.has_set_nx_get()
-    }
-
-    /// A grant always writes, but a cached result is only read.
-    fn writes_of(&self, claim: &Claim, request: &AcquireRequest) -> Writes {
-        match request.max_result_len {
-            Some(_) => self.any_writes(claim.name()),
-            None => Writes::Own,
-        }
+            && link.connection().has_set_nx_get()
     }
 
     /// Requests the lock, or goes on with the `posted` request. Releases the lock in the background
@@ -86,11 +75,6 @@ impl RedisBackend {
         posted: Option<Box<Sent>>,
     ) -> BackendResult<Acquired> {
         let deadline = self.deadline_of(posted.as_deref(), timeout)?;
-        #[cfg(feature = "once")]
-        if request.max_result_len.is_some() {
-            let durability = &self.0.durability;
-            durability.require_persistence(&self.0.topology, &deadline).await?;
-        }
         let mut guard = AcquireGuard::new(self, claim, request);
         let in_flight = &mut guard.in_flight;
         let reply = match posted {
@@ -99,7 +83,7 @@ impl RedisBackend {
         };
         if reply
             .as_ref()
-            .is_err_and(|failure| failure.kind == BackendErrorKind::Unconfirmed)
+            .is_err_and(|failure| failure.kind == BackendErrorKind::Unconfirmed && failure.applied == Applied::Unknown)
         {
             // The server may have granted the lock, but too few replicas confirmed it, so release
             // it. A failed release is retried in the background.
@@ -123,15 +107,18 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        let connection = posted.connection.clone();
+        let link = posted.link.clone();
+        let connection = link.connection();
         let permit = connection.admit_posted();
-        *in_flight = InFlight::Request(connection.clone());
-        let (replies, confirmation) = self.0.topology.receive(&connection, posted, deadline).await?;
-        let is_set = self.may_set(claim, request, &connection);
-        let may_hold_lock = is_set && matches!(replies.get(0), Some(Value::Nil));
+        *in_flight = InFlight::Request(link.clone());
+        let is_set = self.may_set(claim, request, &link);
         let read = if is_set { granted_by_set } else { granted_by_script };
+        let stream = self.fence_stream(claim.name());
+        let terms = terms_of(request, &stream);
+        let is_granted = |replies: &Replies| read(replies).is_some();
+        let replies = self.0.topology.receive(posted, terms, is_granted, deadline).await?;
+        let may_hold_lock = is_set && matches!(replies.get(0), Some(Value::Nil));
         if let Some(Success::Acquired(acquired)) = read(&replies) {
-            confirmation.wait(&self.writes_of(claim, request)).await?;
             return Ok(acquired);
         }
         let has_time = request.max_wait > deadline.runtime().latency.at_least(SHORT_WAIT);
@@ -164,9 +151,9 @@ impl RedisBackend {
 
     /// Returns the connection for plain commands, or `None` if a cluster node is unreachable. The
     /// caller must then use a script, because only that finds the node that replaces it.
-    pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
-        match self.0.topology.connection(name, deadline).await {
-            Ok(connection) => Ok(Some(connection)),
+    pub(super) async fn link(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Link>> {
+        match self.0.topology.link(name, deadline).await {
+            Ok(link) => Ok(Some(link)),
             Err(_) if self.0.topology.is_cluster() => Ok(None),
             Err(failure) => Err(failure),
         }
@@ -180,13 +167,9 @@ impl RedisBackend {
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
         let mut request = *request;
-        // A release must not grant the lock directly to this waiter if a replica must confirm that,
-        // because a script cannot wait for replicas.
         if let Some(queue) = &mut request.queue {
-            let connection = self.connection(claim.name(), deadline).await?;
-            if connection.is_none_or(|connection| connection.needs_replicas()) {
-                queue.accepts_grant = false;
-            }
+            let link = self.link(claim.name(), deadline).await?;
+            queue.accepts_grant &= link.is_some_and(|link| link.believes_messages());
         }
         let request = &request;
         let script = self.acquire_script(claim, request);
@@ -236,7 +219,7 @@ impl RedisBackend {
         let keys = claim.keys.all();
         let names = self.names();
         let result = request.max_result_len.map(|_| names.result(claim.name()));
-        let script = if request.may_exceed_memory_limit {
+        let script = if request.is_for_stored_job {
             &ACQUIRE_FOR_JOB
         } else {
             &ACQUIRE
@@ -262,16 +245,16 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Value>> {
-        let mut script = script.confirmed_if(reply::is_granted_or_cached, self.writes_of(claim, request));
+        let stream = self.fence_stream(claim.name());
+        let script = script.on(terms_of(request, &stream), reply::is_granted_or_cached);
         let topology = &self.0.topology;
         if self.has_one_connection() {
-            let connection = topology.connection(claim.name(), deadline).await?;
-            let _permit = connection.admit(deadline).await?;
-            *in_flight = InFlight::Request(connection.clone());
-            return unsplit(connection.run_script(&script, deadline).await);
+            let link = topology.link(claim.name(), deadline).await?;
+            let _permit = link.connection().admit(deadline).await?;
+            *in_flight = InFlight::Request(link.clone());
+            return unsplit(link.run_script(&script, deadline).await);
         }
         *in_flight = InFlight::Lost;
-        script.purpose = Purpose::Acquire;
         topology.run_unsplit(claim.name(), &script, deadline).await
     }
 
@@ -306,6 +289,23 @@ impl RedisBackend {
         let fence = self.0.topology.run(name, &script, deadline).await;
         let first = reply::fence(&fence.map_err(BackendError::in_later_step)?)?;
         Ok(Acquired::granted(Fences { first, count }))
+    }
+}
+
+/// `stream` is the lock's fencing token stream.
+fn terms_of<'a>(request: &AcquireRequest, stream: &'a str) -> Terms<'a> {
+    let (stake, requires) = match request.max_result_len {
+        Some(_) => (Stake::GrantOrResult, Requires::Persistence),
+        None => (Stake::Grant, Requires::NoEviction),
+    };
+    Terms {
+        stake,
+        requires: if request.is_for_stored_job {
+            Requires::Nothing
+        } else {
+            requires
+        },
+        beside: Some(stream),
     }
 }
 

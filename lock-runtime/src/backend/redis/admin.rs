@@ -3,14 +3,16 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, TryStreamExt};
 use redis::Value;
 
 use super::client::batch::{Operation, command};
-use super::client::replication::ReplicatedServer;
-use super::client::script::ScriptCall;
+use super::master::Master;
+use super::master::script_call::ScriptCall;
+use super::master::terms::Terms;
 use super::scripts::INSPECT;
 use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
@@ -38,7 +40,7 @@ struct Scan {
     backend: RedisBackend,
     pattern: String,
     /// The servers still to scan, or `None` before they are discovered.
-    servers: Option<VecDeque<ReplicatedServer>>,
+    servers: Option<VecDeque<Arc<Master>>>,
     cursor: String,
 }
 
@@ -229,12 +231,12 @@ impl RedisBackend {
         };
         let request = |name: &String| self.inspect_script(name).arg(MAX_VALUE_BYTES).into_command();
         let requests: Vec<_> = names.iter().map(request).collect();
-        let Ok(connection) = self.0.topology.connection(first, &deadline).await else {
+        let Ok(link) = self.0.topology.link(first, &deadline).await else {
             return Vec::new();
         };
-        let sent = connection.send(Operation::Commands(&requests), None, &deadline);
-        match connection.receive(sent, &deadline).await {
-            Ok((replies, _)) => Vec::from_iter(connection.check_each(replies).map(|reply| Ok(reply?))),
+        let sent = link.send(Operation::Commands(&requests), None, &deadline);
+        match sent.receive(Terms::PLAIN, |_| false, &deadline).await {
+            Ok(replies) => Vec::from_iter(link.connection().check_each(replies).map(|reply| Ok(reply?))),
             Err(_) => Vec::new(),
         }
     }
@@ -259,7 +261,7 @@ impl Scan {
         };
         let scan = &command(("SCAN", &self.cursor, "MATCH", &self.pattern, "COUNT", KEYS_PER_SCAN));
         let reply = retry_transient(&deadline, || async {
-            Ok(server.connection(&deadline).await?.run_command(scan, &deadline).await?)
+            Ok(server.link(&deadline).await?.run_command(scan, &deadline).await?)
         });
         let (cursor, names) = reply::scanned(&reply.await?)?;
         if cursor == "0" {

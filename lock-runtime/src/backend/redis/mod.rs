@@ -21,10 +21,10 @@ mod acquire;
 mod acquire_arguments;
 mod admin;
 pub(super) mod client;
-mod durability;
 #[cfg(feature = "queue")]
 pub(super) mod jobs;
 mod key_names;
+mod master;
 mod migrating_holders;
 #[cfg(feature = "__admin")]
 mod namespaces;
@@ -37,12 +37,12 @@ mod reply;
 #[cfg(feature = "once")]
 mod results;
 mod scripts;
-mod server_check;
 mod subscriptions;
 #[cfg(all(test, feature = "__all_tests"))]
 pub(crate) mod test_server;
 #[cfg(all(test, feature = "__all_tests"))]
 mod tests;
+mod topology;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -54,21 +54,19 @@ use ::url::Url;
 use redis::{Cmd, Value};
 use tokio::sync::watch;
 
-use self::client::cluster::Cluster;
 use self::client::endpoint::ServerLocator;
 use self::client::error::is_forbidden;
 use self::client::hash_slot::slot;
-use self::client::posted::Sent;
-use self::client::replication::ReplicatedServer;
-use self::client::replication::confirmation::Writes;
-use self::client::sentinel::SentinelLocator;
-use self::client::topology::Topology;
 use self::client::url;
-use self::durability::Durability;
 use self::key_names::KeyNames;
+use self::master::Master;
+use self::master::link::Sent;
+use self::master::observer::{Observer, Witnesses};
 use self::scripts::RAISE_STREAM;
-use self::server_check::HealthChecked;
 use self::subscriptions::{ChannelSubscription, Subscriptions};
+use self::topology::Topology;
+use self::topology::cluster::Cluster;
+use self::topology::sentinel::SentinelLocator;
 use crate::backend::net::settings::BackendSettings;
 use crate::backend::posted::{InFlight, Post};
 use crate::backend::release_retries::ReleaseRetries;
@@ -99,7 +97,6 @@ struct RedisShared {
     background: RuntimeRef,
     releases: ReleaseRetries,
     has_warned_of_wait_queue: AtomicBool,
-    durability: Arc<Durability>,
 }
 
 impl RedisBackend {
@@ -111,7 +108,13 @@ impl RedisBackend {
     pub(crate) fn single(url: &Url, settings: &BackendSettings) -> Result<Self, LockError> {
         let endpoint = Arc::new(url::endpoint(url, settings)?);
         let settings = &url::settings(std::slice::from_ref(url), settings)?;
-        Ok(Self::at(endpoint, Arc::default(), RuntimeRef::default(), settings))
+        Ok(Self::at(
+            endpoint,
+            None,
+            Arc::default(),
+            RuntimeRef::default(),
+            settings,
+        ))
     }
 
     /// Creates a backend that discovers the master of `service` through the sentinels.
@@ -122,9 +125,10 @@ impl RedisBackend {
     pub(crate) fn sentinel(sentinels: &[Url], service: &str, settings: &BackendSettings) -> Result<Self, LockError> {
         let epoch = Arc::default();
         let background = RuntimeRef::default();
-        let locator = SentinelLocator::new(sentinels, service, settings, Arc::clone(&epoch), background.clone())?;
         let settings = &url::settings(sentinels, settings)?;
-        Ok(Self::at(Arc::new(locator), epoch, background, settings))
+        let locator = SentinelLocator::new(sentinels, service, settings, Arc::clone(&epoch), background.clone())?;
+        let observer = locator.observer();
+        Ok(Self::at(Arc::new(locator), Some(observer), epoch, background, settings))
     }
 
     /// Creates a backend for the cluster that these nodes belong to.
@@ -138,47 +142,31 @@ impl RedisBackend {
         let settings = &url::settings(nodes, settings)?;
         let data_loss_epoch = Arc::default();
         let background = RuntimeRef::default();
-        let node_settings = settings.clone();
-        let durability = Arc::new(Durability::new(settings));
-        let of_nodes = Arc::clone(&durability);
-        let add_check = Box::new(move |locator| HealthChecked::new(locator, &node_settings, None, &of_nodes) as _);
-        let cluster = Cluster::new(
-            endpoints,
-            add_check,
-            settings.has_min_replicas.then_some(settings.min_replicas),
-            Arc::clone(&data_loss_epoch),
-            &background,
-        );
+        let cluster = Cluster::new(endpoints, settings.clone(), Arc::clone(&data_loss_epoch), &background);
         let any_node = cluster.any_node();
         let topology = Topology::Cluster(cluster);
-        Ok(Self::new(
-            topology,
-            any_node,
-            data_loss_epoch,
-            background,
-            durability,
-            settings,
-        ))
+        Ok(Self::new(topology, any_node, data_loss_epoch, background, settings))
     }
 
-    pub(super) fn at(
+    /// Pass the `observer` if the `locator` reports to one.
+    fn at(
         locator: Arc<dyn ServerLocator>,
+        observer: Option<Arc<Observer>>,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: RuntimeRef,
         settings: &BackendSettings,
     ) -> Self {
         let is_sharded = Arc::default();
-        let durability = Arc::new(Durability::new(settings));
-        let locator: Arc<dyn ServerLocator> = HealthChecked::new(locator, settings, Some(&is_sharded), &durability);
-        let server = ReplicatedServer::new(
+        let node = Master::new(
             Arc::clone(&locator),
-            settings.has_min_replicas.then_some(settings.min_replicas),
-            &settings.resolver,
+            observer.unwrap_or_else(|| Observer::new(settings, Witnesses::Unknown, Arc::default())),
+            Some(Arc::clone(&is_sharded)),
+            settings,
             &data_loss_epoch,
             &background,
         );
-        let topology = Topology::single(server, is_sharded);
-        Self::new(topology, locator, data_loss_epoch, background, durability, settings)
+        let topology = Topology::Single { node, is_sharded };
+        Self::new(topology, locator, data_loss_epoch, background, settings)
     }
 
     fn new(
@@ -186,7 +174,6 @@ impl RedisBackend {
         publisher: Arc<dyn ServerLocator>,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: RuntimeRef,
-        durability: Arc<Durability>,
         settings: &BackendSettings,
     ) -> Self {
         let namespace = settings.namespace.clone();
@@ -199,7 +186,6 @@ impl RedisBackend {
             fence_stream: KeyNames::new(&namespace).fences("").into(),
             releases: ReleaseRetries::new(background.clone()),
             has_warned_of_wait_queue: AtomicBool::new(false),
-            durability,
             background,
             namespace,
         }))
@@ -218,12 +204,11 @@ impl RedisBackend {
             background: shared.background.clone(),
             releases: shared.releases.clone(),
             has_warned_of_wait_queue: AtomicBool::new(false),
-            durability: Arc::clone(&shared.durability),
         }))
     }
 
     async fn check_servers(&self, timeout: Duration) -> BackendResult<()> {
-        server_check::check(&self.0.topology, &self.0.durability, &self.deadline(timeout)?).await
+        self.0.topology.connect(&self.deadline(timeout)?).await
     }
 
     fn names(&self) -> KeyNames<'_> {
@@ -261,12 +246,6 @@ impl RedisBackend {
             names if names.by_slot => Cow::Owned(names.fences(name).into()),
             _ => Cow::Borrowed(&self.0.fence_stream),
         }
-    }
-
-    /// Describes a request for the lock `name` whose reply may rely on the writes of others.
-    fn any_writes(&self, name: &str) -> Writes {
-        let beside = self.fence_stream(name).into_owned();
-        Writes::Any { beside }
     }
 
     fn subscribe_release(&self, name: &str) -> ChannelSubscription {
@@ -308,7 +287,6 @@ impl Backend for RedisBackend {
             jobs: Some(Arc::new(jobs::RedisJobBackend::new(
                 Arc::clone(&self.0.topology),
                 self.0.background.clone(),
-                Arc::clone(&self.0.durability),
                 namespace,
             ))),
             #[cfg(feature = "once")]

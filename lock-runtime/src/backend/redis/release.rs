@@ -6,10 +6,11 @@ use std::time::Duration;
 use redis::{ToRedisArgs, Value};
 
 use super::client::batch::{Operation, Replies};
-use super::client::connection::{CommandError, Connection};
-use super::client::posted::Sent;
-use super::client::script::ScriptCall;
+use super::client::connection::CommandError;
 use super::key_names::KeyNames;
+use super::master::link::{Link, Sent};
+use super::master::script_call::ScriptCall;
+use super::master::terms::Terms;
 use super::scripts::{RELEASE, RELEASE_BATCH, RELEASE_WITHOUT_QUEUE};
 use super::{RedisBackend, micros, millis, reply, unless_forbidden};
 use crate::backend::cleanup::Server;
@@ -35,7 +36,7 @@ pub(super) enum Wake {
 }
 
 impl Server for RedisBackend {
-    type Request = Connection;
+    type Request = Link;
 
     fn releases(&self) -> &ReleaseRetries {
         &self.0.releases
@@ -47,16 +48,20 @@ impl Server for RedisBackend {
         release.written = self.written(release.written);
         let sent = match posted {
             Some(posted) => Some(*posted),
-            None if joins_batch(claim, &release) => self.connection(claim.name(), &deadline).await?.map(|connection| {
-                let send = |part: Operation<'_>| connection.send(part, release.written.clone(), &deadline);
+            None if joins_batch(claim, &release) => self.link(claim.name(), &deadline).await?.map(|link| {
+                let send = |part: Operation<'_>| link.send(part, release.written.clone(), &deadline);
                 self.with_batch_part(claim, HelperKeys::Named, send)
             }),
             None => None,
         };
         // After an error reply, a redirect or the batch's -1, the release is repeated alone.
         if let Some(sent) = sent {
-            let connection = sent.connection.clone();
-            let (replies, _) = self.0.topology.receive(&connection, sent, &deadline).await?;
+            let connection = sent.link.connection().clone();
+            let replies = self
+                .0
+                .topology
+                .receive(sent, Terms::PLAIN, |_| false, &deadline)
+                .await?;
             match connection.check_each(replies).next() {
                 Some(Ok(reply @ Value::Int(0..))) => return reply::released(&reply),
                 // The lock was held to the end, even if it expires before the repeat.
@@ -77,14 +82,14 @@ impl Server for RedisBackend {
         Box::pin(self.release_alone(claim, release, &deadline)).await
     }
 
-    fn cancel(&self, connection: Connection) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
+    fn cancel(&self, link: Link) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
             let script = self.release_with_queue(claim.name(), claim.value.text(), AfterRelease::Nothing);
             let backend = self.clone();
-            let connection = connection.clone();
+            let link = link.clone();
             Box::pin(async move {
                 let deadline = backend.deadline(REPLY_TIMEOUT)?;
-                reply::released(&connection.run_script(&script, &deadline).await?)
+                reply::released(&link.run_script(&script, &deadline).await?)
             })
         })
     }
@@ -109,22 +114,22 @@ fn joins_batch(claim: &Claim, release: &Release) -> bool {
 
 impl RedisBackend {
     pub(super) fn post_release(&self, claim: &Claim, release: Release, post: Post<'_>) {
-        let Some(connection) = self.0.topology.open_connection(claim.name(), None) else {
+        let Some(link) = self.0.topology.open_link(claim.name()) else {
             return post.decline();
         };
         let is_in_batch = joins_batch(claim, &release);
         let written = self.written(release.written);
-        let helper_keys = if connection.is_busy(post.now) {
+        let helper_keys = if link.connection().is_busy(post.now) {
             HelperKeys::LeftOut
         } else {
             HelperKeys::Named
         };
-        let send = |operation: Operation<'_>| connection.post(operation, written, released, post);
+        let send = |operation: Operation<'_>| link.post(operation, Terms::PLAIN, written, released, post);
         if is_in_batch {
             self.with_batch_part(claim, helper_keys, send);
         } else {
             let script = self.release_with_queue(claim.name(), claim.value.text(), release.after);
-            send(Operation::Commands(&connection.command_for(script)));
+            send(Operation::Commands(&link.command_for(script)));
         }
     }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 
 use super::client::hash_slot::slot;
-use super::client::script::ScriptCall;
 use super::key_names::KeyNames;
+use super::master::script_call::ScriptCall;
 use super::scripts::{RENEW, RENEW_HOLDERS};
 use super::{RedisBackend, millis, reply};
 use crate::backend::{BackendResult, Claim, Renewals, Renewed};

@@ -5,8 +5,8 @@ use std::time::Duration;
 use redis::Value;
 
 use super::client::batch::command;
-use super::client::replication::confirmation::Writes;
-use super::client::topology::as_script;
+use super::master::script_call::ScriptCall;
+use super::master::terms::Terms;
 use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
     Acquired, AfterRelease, Applied, Away, Backend, BackendError, BackendErrorKind, BackendFuture, BackendResult,
@@ -68,7 +68,16 @@ impl ResultBackend for RedisBackend {
 impl RedisBackend {
     /// Deletes `key`, which is stored beside the lock `name`. Returns true if it existed.
     pub(super) async fn delete_beside_lock(&self, name: &str, key: &str, timeout: Duration) -> BackendResult<bool> {
-        Ok(self.run_beside_lock(name, &command(("DEL", key)), timeout).await? == Value::Int(1))
+        let deadline = self.deadline(timeout)?;
+        // Finding nothing is at stake too, because an earlier copy may have deleted the key.
+        let delete = self.as_change(name, ScriptCall::of_command(&command(("DEL", key))), |_| true);
+        let deleted = retry_transient(&deadline, || self.0.topology.run(name, &delete, &deadline)).await?;
+        Ok(deleted == Value::Int(1))
+    }
+
+    /// Makes a script beside the lock `name` wait for the replica, if its reply `is_at_stake`.
+    fn as_change(&self, name: &str, script: ScriptCall, is_at_stake: fn(&Value) -> bool) -> ScriptCall {
+        script.on(Terms::change(&self.fence_stream(name)), is_at_stake)
     }
 
     #[cfg(feature = "__admin")]
@@ -84,8 +93,8 @@ impl RedisBackend {
         bytes: usize,
         deadline: &Deadline,
     ) -> BackendResult<Option<String>> {
-        let get = as_script(&command(("GET", self.names().result(name)))).transferring(bytes);
-        let get = get.confirmed_if(|record| *record != Value::Nil, self.any_writes(name));
+        let get = ScriptCall::of_command(&command(("GET", self.names().result(name)))).transferring(bytes);
+        let get = self.as_change(name, get, |record| *record != Value::Nil);
         let record = retry_transient(deadline, || self.0.topology.run(name, &get, deadline)).await?;
         Ok(reply::text(&record))
     }
@@ -137,8 +146,8 @@ impl RedisBackend {
             let script = self
                 .release_with_key(name, Some(self.names().result(name)), claim.value.text(), after)
                 .arg(("result", &result.record, millis(result.ttl)))
-                .transferring(result.record.len())
-                .confirmed_if(|_| true, self.any_writes(name));
+                .transferring(result.record.len());
+            let script = self.as_change(name, script, |_| true);
             if let Some(reply) = unless_forbidden(self.0.topology.run_unsplit(name, &script, deadline).await)? {
                 return Ok(reply == Value::Int(1));
             }
@@ -157,9 +166,8 @@ impl RedisBackend {
         let key = names.result(name);
         let set = command(("SET", key, &result.record, "NX", "PX", millis(result.ttl)));
         let bytes = result.record.len();
-        let set = as_script(&set)
-            .transferring(bytes)
-            .confirmed_if(|reply| *reply != Value::Nil, Writes::Own);
+        let set = ScriptCall::of_command(&set).transferring(bytes);
+        let set = self.as_change(name, set, |reply| *reply != Value::Nil);
         let is_first = topology.run(name, &set, deadline).await? != Value::Nil
             || self.read_confirmed_result(name, bytes, deadline).await?.as_ref() == Some(&result.record);
         if let Some(after) = request.release {

@@ -75,7 +75,7 @@ pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence_counter.lua");
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::redis::client::script::words;
+    use crate::backend::redis::master::script_call::words;
 
     #[test]
     fn eval_fallback_keeps_keys_and_arguments() {

@@ -61,6 +61,10 @@ impl Replies {
         self.inline.get(index)?.as_ref()
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Value> {
+        self.inline.iter().flatten().chain(&self.rest)
+    }
+
     pub(crate) fn into_values(self) -> impl Iterator<Item = Value> {
         self.inline.into_iter().flatten().chain(self.rest)
     }

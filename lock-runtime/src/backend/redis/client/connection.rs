@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use redis::{Cmd, RedisError, Value, cmd};
+use redis::{RedisError, Value, cmd};
 use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
@@ -14,9 +14,8 @@ use tokio_util::sync::CancellationToken;
 use super::batch::{Operation, Replies};
 use super::error::{CLUSTER_NODE, classify, code, no_reply};
 use super::multiplexer::Multiplexer;
-use super::posted::Sent;
-use super::replication::confirmation::{Confirmation, Replicas};
-use super::script::{ScriptCall, SentScripts};
+use super::recipient::Reply;
+use super::script::{LuaScript, SentScripts};
 use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, excused_bytes, is_large, transfer_time};
 use crate::backend::written::Written;
 use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, REPLY_GRACE, admit};
@@ -28,6 +27,9 @@ use crate::background::transfer_watch::{Mark, TransferWatch};
 /// Limits the acquires in flight, so that renewals and releases never queue behind more than this
 /// many requests.
 const MAX_ACQUIRES_IN_FLIGHT: usize = 4_096;
+/// The timeout of a command that blocks its connection. An idle server looks at its timeouts only
+/// every 100 ms, so such a command ends within 500 ms.
+pub(crate) const BLOCKING_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A connection to a server. It is cheap to clone, and requests arrive in the order in which they
 /// were sent.
@@ -40,7 +42,7 @@ pub(crate) struct Connection {
 // these fields (false sharing).
 #[repr(align(64))]
 pub(crate) struct ConnectionState {
-    pub(super) multiplexer: Multiplexer,
+    pub(crate) multiplexer: Multiplexer,
     /// The number of failovers that the client had seen when this connection was opened. If that
     /// number has grown since, the connection leads to a former master.
     pub(crate) failover_epoch: u64,
@@ -55,7 +57,6 @@ pub(crate) struct ConnectionState {
     /// [`Connection::progress`] when the first of them was sent.
     progress_before_upload: AtomicU64,
     acquires: Semaphore,
-    pub(super) replicas: Replicas,
     latency: Latency,
     /// True if no reply has arrived for a while. The connection gets no new requests until a reply
     /// arrives.
@@ -68,9 +69,6 @@ pub(crate) struct ConnectionState {
 pub(crate) trait Pool: Send + Sync + 'static {
     /// Returns the time. Once the runtime has ended, that is later than all earlier readings.
     fn now(&self) -> BootInstant;
-
-    /// Returns the number of failovers so far.
-    fn epoch(&self) -> u64;
 
     /// Learns that a stalled connection has got a reply.
     fn record_recovery(&self);
@@ -89,17 +87,22 @@ pub(crate) trait Pool: Send + Sync + 'static {
 
 /// When a request was sent.
 #[derive(Clone, Copy)]
-pub(super) struct SentAt {
-    pub(super) time: BootInstant,
+pub(crate) struct SentAt {
+    pub(crate) time: BootInstant,
     /// [`Connection::progress`] at that time.
     progress: u64,
+}
+
+/// A request that has no reply yet.
+pub(crate) struct Pending {
+    pub(crate) at: SentAt,
+    pub(crate) reply: Reply,
 }
 
 impl Connection {
     pub(crate) fn new(
         multiplexer: Multiplexer,
         has_set_nx_get: bool,
-        replicas: Replicas,
         connections: &Arc<impl Pool>,
         failover_epoch: u64,
     ) -> Self {
@@ -114,7 +117,6 @@ impl Connection {
             uploading: AtomicUsize::new(0),
             progress_before_upload: AtomicU64::new(0),
             acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
-            replicas,
             latency: Latency::default(),
             is_stalled: AtomicBool::new(false),
             dead: CancellationToken::new(),
@@ -130,16 +132,20 @@ impl Connection {
         self.state.is_stalled.load(Ordering::Acquire)
     }
 
-    /// Returns true if the connection has broken, or may lead to a former master.
-    pub(super) fn is_outdated(&self) -> bool {
-        let state = &self.state;
-        let connections = state.connections.upgrade();
-        let has_failed_over = connections.is_none_or(|connections| connections.epoch() != state.failover_epoch);
-        has_failed_over || state.multiplexer.is_broken() || state.dead.is_cancelled()
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.multiplexer.is_broken() || self.state.dead.is_cancelled()
     }
 
-    /// Gives up a connection whose server has become a replica.
-    pub(super) fn abandon(&self) {
+    pub(crate) fn failover_epoch(&self) -> u64 {
+        self.state.failover_epoch
+    }
+
+    pub(crate) fn multiplexer(&self) -> &Multiplexer {
+        &self.state.multiplexer
+    }
+
+    /// Gives up a connection whose server must not be used any more.
+    pub(crate) fn abandon(&self) {
         self.state.dead.cancel();
         if let Some(connections) = self.state.connections.upgrade() {
             connections.discard(self);
@@ -152,7 +158,7 @@ impl Connection {
         self.state.multiplexer.bytes_read()
     }
 
-    pub(super) fn sent_at(&self, time: BootInstant) -> SentAt {
+    pub(crate) fn sent_at(&self, time: BootInstant) -> SentAt {
         let progress = self.progress();
         SentAt { time, progress }
     }
@@ -163,11 +169,11 @@ impl Connection {
     }
 
     /// Returns true if requests queue up beside the manager's transfers, to whichever server.
-    pub(super) fn is_congested(&self, runtime: &BackgroundRuntime) -> bool {
+    pub(crate) fn is_congested(&self, runtime: &BackgroundRuntime) -> bool {
         self.state.latency.get() > MAX_ROUND_TRIP && is_large(runtime.transfer_watch.bytes_in_flight())
     }
 
-    pub(super) fn record_reply(&self, latency: Duration) {
+    pub(crate) fn record_reply(&self, latency: Duration) {
         self.state.latency.record(latency);
         self.recover();
     }
@@ -207,76 +213,14 @@ impl Connection {
         self.state.has_set_nx_get
     }
 
-    /// Runs a script by its hash, or by its source if the server replies NOSCRIPT.
-    ///
-    /// The first call of a script on this connection sends the source at once. After a restart or a
-    /// failover it would otherwise take two round trips, and later calls could overtake it.
-    pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
-        if !self.state.sent_scripts.insert(call) {
-            match self
-                .send_script(call, std::slice::from_ref(call.by_hash()), deadline)
-                .await
-            {
-                Err(CommandError::NoScript) => {}
-                reply => return reply,
-            }
-        }
-        Box::pin(self.send_script(call, &[call.with_source()], deadline)).await
-    }
-
-    /// Returns the command for a posted call, as [`run_script`](Self::run_script) chooses it.
-    pub(crate) fn command_for(&self, call: ScriptCall) -> [Cmd; 1] {
-        if self.state.sent_scripts.insert(&call) {
-            [call.with_source()]
-        } else {
-            [call.into_command()]
-        }
-    }
-
-    /// Runs a script on a cluster node to which its slot is still migrating.
-    pub(super) async fn run_script_with_asking(
-        &self,
-        call: &ScriptCall,
-        deadline: &Deadline,
-    ) -> Result<Value, CommandError> {
-        // Use EVAL, not EVALSHA: ASKING covers only the next command, so a retry after NOSCRIPT
-        // would run without ASKING.
-        let commands = [cmd("ASKING"), call.with_source()];
-        self.send_script(call, &commands, deadline).await
-    }
-
-    /// Sends `commands`, of which the last is that of `call`, and returns its reply.
-    async fn send_script(
-        &self,
-        call: &ScriptCall,
-        commands: &[Cmd],
-        deadline: &Deadline,
-    ) -> Result<Value, CommandError> {
-        let _uploading = self.begin_upload(call.upload_bytes(), deadline);
-        let operation = Operation::Commands(commands);
-        let sent = match &call.confirm {
-            Some(confirm) => self.send_confirmed(operation, &confirm.writes, deadline),
-            None => self.send(operation, call.written.clone(), deadline),
-        };
-        let (replies, confirmation) = self.receive(sent, deadline).await?;
-        let reply = self.check(replies.into_values().last().unwrap_or_default())?;
-        if let Some(confirm) = &call.confirm
-            && (confirm.is_needed)(&reply)
-        {
-            confirmation.wait(&confirm.writes).await?;
-        }
-        Ok(reply)
-    }
-
-    pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
-        let operation = Operation::Commands(std::slice::from_ref(command));
-        let (replies, _) = self.receive(self.send(operation, None, deadline), deadline).await?;
-        self.check(replies.into_values().next().unwrap_or_default())
+    /// Returns true if the server may not know the script, so that its source should be sent.
+    pub(crate) fn is_first_call_of(&self, script: &LuaScript) -> bool {
+        self.state.sent_scripts.insert(script)
     }
 
     /// A dead connection is as silent as a slow upload. A greeting ahead of the upload tells them
     /// apart while there is time for a retry.
-    fn begin_upload(&self, bytes: usize, deadline: &Deadline) -> InFlight<'_> {
+    pub(crate) fn begin_upload(&self, bytes: usize, deadline: &Deadline) -> InFlight<'_> {
         let state = &self.state;
         if is_large(bytes) && !self.has_large_transfer() {
             state.progress_before_upload.store(self.progress(), Ordering::Relaxed);
@@ -288,35 +232,35 @@ impl Connection {
 
     /// Sends a request whose reply shows that the connection works. HELLO needs no permissions, and
     /// even an error counts as a reply.
-    pub(super) fn greet(&self, deadline: &Deadline) -> Sent {
+    pub(super) fn greet(&self, deadline: &Deadline) -> Pending {
         self.send(Operation::Commands(&[cmd("HELLO")]), None, deadline)
     }
 
     /// Notifies `written` when the operation has been written to the socket.
-    pub(crate) fn send(&self, operation: Operation<'_>, written: Option<Arc<Written>>, deadline: &Deadline) -> Sent {
-        Sent {
-            connection: self.clone(),
+    pub(crate) fn send(&self, operation: Operation<'_>, written: Option<Arc<Written>>, deadline: &Deadline) -> Pending {
+        Pending {
             at: self.sent_at(deadline.runtime().clock.now()),
             reply: self.state.multiplexer.send(operation, written),
-            wait: None,
+        }
+    }
+
+    /// Like [`send`](Self::send), but may keep the operation until [`Multiplexer::flush`].
+    pub(crate) fn queue(&self, operation: Operation<'_>, deadline: &Deadline) -> Pending {
+        Pending {
+            at: self.sent_at(deadline.runtime().clock.now()),
+            reply: self.state.multiplexer.queue(operation),
         }
     }
 
     /// Awaits the replies to a request of this connection.
-    pub(crate) async fn receive<'a>(
-        &'a self,
-        sent: Sent,
-        deadline: &'a Deadline,
-    ) -> Result<(Replies, Confirmation<'a>), CommandError> {
-        debug_assert!(self.is(&sent.connection), "a reply comes on its request's connection");
-        let (replies, latency) = self.await_reply_since(sent.at, sent.reply, deadline).await?;
+    pub(crate) async fn receive(&self, pending: Pending, deadline: &Deadline) -> Result<Replies, CommandError> {
+        let (replies, latency) = self.await_reply_since(pending.at, pending.reply, deadline).await?;
         // The time of a large transfer says nothing about the next reply.
         if !self.has_large_transfer() {
             self.state.latency.record(latency);
             deadline.runtime().latency.record(latency);
         }
-        let confirmation = Confirmation::new(self, sent.at.time, sent.wait, deadline);
-        Ok((replies, confirmation))
+        Ok(replies)
     }
 
     /// After NOSCRIPT, the next call of each script has its source.
@@ -330,7 +274,7 @@ impl Connection {
         })
     }
 
-    pub(super) fn check(&self, reply: Value) -> Result<Value, CommandError> {
+    pub(crate) fn check(&self, reply: Value) -> Result<Value, CommandError> {
         match reply {
             Value::ServerError(error) => Err(self.command_error(error.into())),
             reply => Ok(reply),
@@ -338,7 +282,7 @@ impl Connection {
     }
 
     /// Awaits a reply until the deadline, or until the connection is found to be dead.
-    pub(super) async fn await_reply<T>(
+    pub(crate) async fn await_reply<T>(
         &self,
         reply: impl Future<Output = Result<T, RecvError>>,
         deadline: &Deadline,
@@ -426,7 +370,12 @@ impl Connection {
     /// Returns for how long a healthy server may be silent, beyond its usual latency. `since` is
     /// the start of that silence.
     fn excused_silence(&self, watch: &TransferWatch, since: Mark) -> Duration {
-        self.silence_of_wait() + transfer_time(watch.with_traffic(self.greeted_upload(), since))
+        let upload = transfer_time(watch.with_traffic(self.greeted_upload(), since));
+        if self.state.multiplexer.is_blocked() {
+            upload + BLOCKING_TIMEOUT * 2
+        } else {
+            upload
+        }
     }
 
     /// Returns how much longer requests wait for an upload after `silence`, before they ask again.
@@ -462,7 +411,7 @@ impl Connection {
 }
 
 /// Counts towards a total until it is dropped.
-struct InFlight<'a> {
+pub(crate) struct InFlight<'a> {
     total: &'a AtomicUsize,
     amount: usize,
 }

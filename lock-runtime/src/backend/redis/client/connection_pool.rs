@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
-use futures_util::future::join3;
+use futures_util::future::join;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::time::{sleep, timeout};
 use tracing::instrument::WithSubscriber;
@@ -22,7 +22,6 @@ use super::connection::{Connection, Pool};
 use super::endpoint::{Endpoint, ServerLocator};
 use super::error::{classify, no_reply};
 use super::multiplexer::Multiplexer;
-use super::replication::confirmation::Replicas;
 use super::{url, version};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
@@ -45,7 +44,6 @@ pub(crate) struct Connections(Arc<ConnectionsShared>);
 
 struct ConnectionsShared {
     locator: Arc<dyn ServerLocator>,
-    min_replicas: Option<usize>,
     resolver: Resolver,
     /// Counts failovers. `None` if the server cannot change.
     failover_epoch: Option<watch::Receiver<u64>>,
@@ -67,7 +65,6 @@ struct ConnectionsShared {
 impl Connections {
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
-        min_replicas: Option<usize>,
         resolver: Resolver,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: RuntimeRef,
@@ -75,7 +72,6 @@ impl Connections {
         Self(Arc::new(ConnectionsShared {
             failover_epoch: locator.failover_epoch(),
             locator,
-            min_replicas,
             resolver,
             data_loss_epoch,
             background,
@@ -99,12 +95,12 @@ impl Connections {
     }
 
     /// Returns the connection if it is open.
-    pub(super) fn current(&self) -> Option<Connection> {
+    pub(crate) fn current(&self) -> Option<Connection> {
         self.0.current_connection()
     }
 
     /// Starts to open the connection, unless it is open or being opened.
-    pub(super) fn open_in_background(&self, runtime: &BackgroundRuntime) {
+    pub(crate) fn open_in_background(&self, runtime: &BackgroundRuntime) {
         let shared = &self.0;
         if shared.current_connection().is_some() {
             return;
@@ -129,18 +125,13 @@ impl Connections {
         let connected = deadline.limit(deadline.runtime().run(connect)).await;
         connected.ok().flatten().ok_or_else(|| self.0.connect_timeout())?
     }
-
-    /// Looks up the server that a new connection would reach.
-    #[cfg(feature = "once")]
-    pub(crate) async fn endpoint(&self, deadline: &Deadline) -> BackendResult<Endpoint> {
-        let shared = Arc::clone(&self.0);
-        let look_up = async move { shared.locator.endpoint().await };
-        let found = deadline.limit(deadline.runtime().run(look_up)).await;
-        found.ok().flatten().ok_or_else(|| self.0.connect_timeout())?
-    }
 }
 
 impl ConnectionsShared {
+    fn epoch(&self) -> u64 {
+        self.failover_epoch.as_ref().map_or(0, |epoch| *epoch.borrow())
+    }
+
     /// Returns the connection, unless it is broken or stalled, or was opened before the last
     /// failover.
     fn current_connection(&self) -> Option<Connection> {
@@ -248,23 +239,23 @@ impl ConnectionsShared {
         failure
     }
 
-    /// Verifies the server with `ServerLocator::check_server` and detects its version and its
-    /// replicas, in one round trip.
+    /// Verifies the server with `ServerLocator::check_server` and detects its version, in one round
+    /// trip.
     async fn check_server(
         self: &Arc<Self>,
         endpoint: &Endpoint,
         opened: Multiplexer,
         failover_epoch: u64,
     ) -> BackendResult<Connection> {
-        let sentinels = self.locator.sentinels();
-        let replicas = Replicas::new(self.min_replicas, &opened, endpoint, sentinels, self.now());
-        let (checked, has_set_nx_get, replicas) = join3(
-            timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, &opened)),
+        let (checked, has_set_nx_get) = join(
+            timeout(
+                CHECK_TIMEOUT,
+                self.locator.check_server(endpoint, &opened, failover_epoch),
+            ),
             timeout(
                 CHECK_TIMEOUT,
                 self.background.time_login(version::has_set_nx_get(&opened)),
             ),
-            timeout(CHECK_TIMEOUT, replicas),
         )
         .await;
         let timed_out = |_| no_reply("waiting for the first reply from", Applied::No);
@@ -275,18 +266,12 @@ impl ConnectionsShared {
         checked.map_err(timed_out)?.map_err(refused)?;
         // After a timeout, use scripts, which every server has.
         let has_set_nx_get = has_set_nx_get.unwrap_or(Ok(false)).map_err(classify).map_err(refused)?;
-        // A server that does not reply to INFO does not tell.
-        let replicas = replicas.unwrap_or_else(|_| Replicas::unneeded());
         opened.report_break_to(&self.data_loss_epoch);
-        Ok(Connection::new(opened, has_set_nx_get, replicas, self, failover_epoch))
+        Ok(Connection::new(opened, has_set_nx_get, self, failover_epoch))
     }
 }
 
 impl Pool for ConnectionsShared {
-    fn epoch(&self) -> u64 {
-        self.failover_epoch.as_ref().map_or(0, |epoch| *epoch.borrow())
-    }
-
     fn record_recovery(&self) {
         self.recovered.notify_waiters();
     }

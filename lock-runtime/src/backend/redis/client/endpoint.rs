@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::{classify, is_login_refused, no_reply, redis_error, without_login};
 use super::multiplexer::Multiplexer;
-use super::sentinel::SentinelLocator;
 use crate::backend::net::credentials::{ANSWER_LIFETIME, Credentials};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::net::socket::{self, TcpError};
@@ -77,12 +76,11 @@ impl Endpoint {
         self.address.to_string()
     }
 
-    /// Returns the start of a `redis-cli` command for this server.
-    pub(crate) fn redis_cli(&self) -> String {
-        let tls = if self.tls.is_some() { " --tls" } else { "" };
+    /// A Unix socket has its path as the host, and the port 0.
+    pub(crate) fn host_and_port(&self) -> (String, u16) {
         match &self.address {
-            Address::Tcp { host, port } => format!("redis-cli -h {host} -p {port}{tls}"),
-            Address::Unix(path) => format!("redis-cli -s {}", path.display()),
+            Address::Tcp { host, port } => (host.clone(), *port),
+            Address::Unix(path) => (path.display().to_string(), 0),
         }
     }
 
@@ -107,7 +105,7 @@ impl Endpoint {
 
     /// Waits for the lookup of the host, which has a timeout of its own. Connecting reports its
     /// error.
-    pub(super) async fn until_resolved(&self) {
+    pub(crate) async fn until_resolved(&self) {
         if self.network.is_none()
             && let Address::Tcp { host, .. } = &self.address
         {
@@ -309,7 +307,12 @@ pub(crate) trait ServerLocator: Send + Sync + 'static {
 
     /// Verifies a new connection's server (for example, that it is the master) before any operation
     /// is sent.
-    fn check_server<'a>(&'a self, _endpoint: &'a Endpoint, _connection: &'a Multiplexer) -> BackendFuture<'a, ()> {
+    fn check_server<'a>(
+        &'a self,
+        _endpoint: &'a Endpoint,
+        _connection: &'a Multiplexer,
+        _failover_epoch: u64,
+    ) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -322,11 +325,6 @@ pub(crate) trait ServerLocator: Send + Sync + 'static {
     /// Returns a receiver for the number of failovers so far, or `None` if this locator does not
     /// count them. A connection that was opened before the last failover leads to a former master.
     fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
-        None
-    }
-
-    /// Returns the sentinels that watch the server, if any.
-    fn sentinels(&self) -> Option<SentinelLocator> {
         None
     }
 }

@@ -1,4 +1,4 @@
-//! A Redis client: connections, pipelines, Sentinel, Cluster and replicas. It knows nothing of
+//! Connections to one Redis server, and their pipelines. They know nothing of replicas, sentinels,
 //! leases or waiters. But a batch can set a lock's key and draw its fencing token (`batch`),
 //! because the acquires of one pipeline share that command.
 //!
@@ -7,23 +7,18 @@
 //! after a timeout, and do not follow a failover.
 
 pub(crate) mod batch;
-pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod connection_pool;
 pub(crate) mod endpoint;
 pub(crate) mod error;
 pub(crate) mod hash_slot;
 pub(crate) mod host_list;
-mod migration_target;
 pub(crate) mod multiplexer;
 mod pacer;
-pub(crate) mod posted;
 mod reader;
-pub(crate) mod replication;
+pub(crate) mod recipient;
 pub(crate) mod reply;
 pub(crate) mod script;
-pub(crate) mod sentinel;
 pub(crate) mod server_info;
-pub(crate) mod topology;
 pub(crate) mod url;
 mod version;

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::thread::{self, ThreadId};
-use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use redis::aio::MultiplexedConnection;
@@ -22,10 +21,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::batch::{Batch, KEPT_BYTES, Operation, PendingReplies, Place, Replies};
+use super::batch::{Batch, KEPT_BYTES, Operation, PendingReplies, Place};
 use super::pacer::{Pacer, Write};
-use super::posted::{Adoption, OVERDUE, Posted, Recipient};
 use super::reader::read_replies;
+use super::recipient::{Adoption, OVERDUE, Posted, Recipient, Reply};
 use crate::backend::net::stream::Stream;
 use crate::backend::written::Written;
 use crate::background::clock::{BootInstant, Clock};
@@ -35,10 +34,6 @@ use crate::sync::{AtomicBool, Mutex};
 
 /// With this many operations in flight, further ones are left to tasks, which wait for room.
 const MAX_POSTED: usize = 2_048;
-
-/// The replies to an operation, and how long the server took. If the connection breaks first,
-/// [`Multiplexer::error`] says why.
-pub(crate) type Reply = oneshot::Receiver<(Replies, Duration)>;
 
 /// The connection closes once all clones are dropped.
 #[derive(Clone)]
@@ -189,25 +184,29 @@ impl Multiplexer {
 
     /// Like [`send`](Self::send), for a posted operation. Fails if the connection is broken or
     /// full.
-    pub(super) fn post(
+    pub(crate) fn post(
         &self,
         operation: Operation<'_>,
-        posted: Posted,
+        posted: Box<dyn Posted>,
         written: Option<Arc<Written>>,
     ) -> Result<(), Adoption> {
         let shared = &*self.0.shared;
-        shared.write(shared.push_post(operation, posted, written).map_err(Posted::decline)?);
+        shared.write(
+            shared
+                .push_post(operation, posted, written)
+                .map_err(Adoption::declined)?,
+        );
         Ok(())
     }
 
     /// Like [`post`](Self::post), but may keep the operation until [`flush`](Self::flush).
-    pub(super) fn queue_post(&self, operation: Operation<'_>, posted: Posted) -> Result<(), Adoption> {
+    pub(crate) fn queue_post(&self, operation: Operation<'_>, posted: Box<dyn Posted>) -> Result<(), Adoption> {
         let pushed = self.0.shared.push_post(operation, posted, None);
-        pushed.map(drop).map_err(Posted::decline)
+        pushed.map(drop).map_err(Adoption::declined)
     }
 
     /// Like [`send`](Self::send), but may keep the operation until [`flush`](Self::flush).
-    pub(super) fn queue(&self, operation: Operation<'_>) -> Reply {
+    pub(crate) fn queue(&self, operation: Operation<'_>) -> Reply {
         let shared = &self.0.shared;
         let (sender, replies) = oneshot::channel();
         if let Ok(queue) = &mut *shared.queue.lock() {
@@ -217,13 +216,13 @@ impl Multiplexer {
         replies
     }
 
-    pub(super) fn flush(&self) {
+    pub(crate) fn flush(&self) {
         self.0.shared.wake_driver();
     }
 
     /// Sends a command during which the server runs no other of this connection. It follows all
     /// commands of the current batch, whose replies do not wait for its own.
-    pub(super) fn send_blocking(&self, command: &Cmd) -> Reply {
+    pub(crate) fn send_blocking(&self, command: &Cmd) -> Reply {
         let shared = &self.0.shared;
         let (sender, replies) = oneshot::channel();
         if let Ok(queue) = &mut *shared.queue.lock() {
@@ -253,7 +252,7 @@ impl Multiplexer {
     }
 
     /// A check of the server needs its reply even if a proxy disconnects at the next command.
-    pub(super) async fn send_unbatched(&self, commands: &[Cmd]) -> RedisResult<Vec<Value>> {
+    pub(crate) async fn send_unbatched(&self, commands: &[Cmd]) -> RedisResult<Vec<Value>> {
         let shared = &self.0.shared;
         let replies = self.send(Operation::Commands(commands), None);
         if let Ok(queue) = &mut *shared.queue.lock() {
@@ -308,15 +307,15 @@ impl Shared {
     fn push_post(
         &self,
         operation: Operation<'_>,
-        posted: Posted,
+        posted: Box<dyn Posted>,
         written: Option<Arc<Written>>,
-    ) -> Result<Write, Posted> {
+    ) -> Result<Write, Box<dyn Posted>> {
         let mut guard = self.queue.lock();
         let queue = match &mut *guard {
             Ok(queue) if queue.pacer.in_flight() < MAX_POSTED => queue,
             _ => return Err(posted),
         };
-        let now = posted.sent.time;
+        let now = posted.posted_at();
         self.push(queue, operation, Recipient::Posted(Some(posted)), written);
         let write = queue.pacer.post(now);
         self.busy_until
@@ -599,6 +598,8 @@ impl AsyncWrite for SharedStream {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures_util::FutureExt;
     use redis::cmd;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};

@@ -34,10 +34,10 @@ use crate::backend::jobs::{
     SettleReply, Settlement, UNSUPPORTED_ERROR, representative,
 };
 use crate::backend::redis::client::batch::command;
-use crate::backend::redis::client::replication::confirmation::Writes;
-use crate::backend::redis::client::script::{LuaScript, ScriptCall};
-use crate::backend::redis::client::topology::Topology;
-use crate::backend::redis::durability::Durability;
+use crate::backend::redis::client::script::LuaScript;
+use crate::backend::redis::master::script_call::ScriptCall;
+use crate::backend::redis::master::terms::{Requires, Stake, Terms};
+use crate::backend::redis::topology::Topology;
 use crate::backend::{BackendError, BackendFuture, BackendResult};
 use crate::background::runtime::RuntimeRef;
 use crate::key::RESERVED_PREFIX;
@@ -74,7 +74,6 @@ const MAX_LEASED: usize = 100;
 pub(crate) struct RedisJobBackend {
     servers: Arc<Topology>,
     background: RuntimeRef,
-    durability: Arc<Durability>,
     keys: [String; KEYS.len()],
     /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all
     /// keys.
@@ -88,19 +87,13 @@ pub(crate) struct RedisJobBackend {
 }
 
 impl RedisJobBackend {
-    pub(super) fn new(
-        servers: Arc<Topology>,
-        background: RuntimeRef,
-        durability: Arc<Durability>,
-        namespace: &str,
-    ) -> Self {
+    pub(super) fn new(servers: Arc<Topology>, background: RuntimeRef, namespace: &str) -> Self {
         // Braces in the namespace would end the hash tag too early.
         let tag = namespace.replace('%', "%25").replace('{', "%7B").replace('}', "%7D");
         let channel = format!("{namespace}{RESERVED_PREFIX}{{queue:{tag}}}");
         Self {
             servers,
             background,
-            durability,
             keys: KEYS.map(|key| format!("{channel}:{key}")),
             channel,
             repair_id: random_id(),
@@ -112,6 +105,20 @@ impl RedisJobBackend {
     fn call(&self, script: &'static LuaScript) -> ScriptCall {
         let call = script.keys(self.keys.len()).args(self.keys.iter());
         call.arg(&self.channel).arg(millis(ENDED_JOB_MEMORY))
+    }
+
+    /// Like [`call`](Self::call), but the script waits for the replica if its reply `is_at_stake`.
+    fn change(&self, script: &'static LuaScript, is_at_stake: fn(&Value) -> bool) -> ScriptCall {
+        self.call(script).on(Terms::change(&self.channel), is_at_stake)
+    }
+
+    /// Returns the terms of a request that a server must refuse if it would lose jobs.
+    fn for_new_jobs(&self, stake: Stake) -> Terms<'_> {
+        Terms {
+            stake,
+            requires: Requires::Persistence,
+            beside: Some(&self.channel),
+        }
     }
 
     /// Runs a script on the node that has the keys. If keys were evicted, waits for the repair and
@@ -137,6 +144,11 @@ impl RedisJobBackend {
         let reply = self.run(&call, timeout).await?;
         read(&reply).ok_or_else(|| reply::unexpected(name))
     }
+}
+
+/// Returns true if a job was cancelled or retried.
+fn is_one(reply: &Value) -> bool {
+    *reply == Value::Int(1)
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -168,22 +180,22 @@ impl JobBackend for RedisJobBackend {
         });
         let script = self.call(&ENQUEUE).arg(whole).args(jobs);
         let script = script.transferring(batch.iter().map(NewJob::bytes).sum());
-        // A repeated request finds its jobs, and writes nothing.
-        let beside = self.channel.as_str().into();
-        let script = script.confirmed_if(reply::is_stored, Writes::Any { beside });
-        Box::pin(async move {
-            let deadline = crate::backend::deadline(&self.background, timeout)?;
-            self.durability.require_persistence(&self.servers, &deadline).await?;
-            self.request("enqueue", script, deadline.left(), reply::enqueued).await
-        })
+        let script = script.on(self.for_new_jobs(Stake::Change), reply::is_stored);
+        Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
+    }
+
+    fn check_durability(&self, timeout: Duration) -> BackendFuture<'_, ()> {
+        Box::pin(async move { self.has_unfinished("", timeout).await.map(drop) })
     }
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            let script = self.call(&HAS_UNFINISHED).arg(group);
-            let deadline = crate::backend::deadline(&self.background, timeout)?;
             // Each direct call asks this, so it is refused before it first finds its lock held.
-            self.durability.require_persistence(&self.servers, &deadline).await?;
+            let script = self
+                .call(&HAS_UNFINISHED)
+                .on(self.for_new_jobs(Stake::Reply), |_| false);
+            let script = script.arg(group);
+            let deadline = crate::backend::deadline(&self.background, timeout)?;
             let [jobs, _, groups, .., scheduled_groups] = &self.keys;
             let last_job = match self.servers.run_unsplit(jobs, &script, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
@@ -265,9 +277,9 @@ impl JobBackend for RedisJobBackend {
     fn announce(&self, change: String, timeout: Duration) -> BackendFuture<'_, ()> {
         Box::pin(async move {
             let deadline = crate::backend::deadline(&self.background, timeout)?;
-            let connection = self.servers.connection(&self.keys[0], &deadline).await?;
+            let link = self.servers.link(&self.keys[0], &deadline).await?;
             let publish = command(("PUBLISH", &self.channel, change));
-            connection.run_command(&publish, &deadline).await?;
+            link.run_command(&publish, &deadline).await?;
             Ok(())
         })
     }
@@ -313,13 +325,13 @@ impl JobBackend for RedisJobBackend {
     }
 
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation> {
-        let script = self.call(&CANCEL).arg(id.to_string()).arg("cancel");
+        let script = self.change(&CANCEL, is_one).arg(id.to_string()).arg("cancel");
         Box::pin(self.request("cancel", script, timeout, reply::cancelled))
     }
 
     #[cfg(feature = "__admin")]
     fn cancel_waiting(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, bool> {
-        let script = self.call(&CANCEL).arg(id.to_string()).arg("cancel_waiting");
+        let script = self.change(&CANCEL, is_one).arg(id.to_string()).arg("cancel_waiting");
         Box::pin(self.request("cancel", script, timeout, |reply| {
             reply::cancelled(reply).map(|result| result == Cancellation::Cancelled)
         }))
@@ -331,14 +343,15 @@ impl JobBackend for RedisJobBackend {
     }
 
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool> {
-        let script = self.call(&RETRY).arg(id.to_string()).arg(request.to_string());
+        let script = self.change(&RETRY, is_one).arg(id.to_string()).arg(request.to_string());
         Box::pin(self.request("retry", script, timeout, reply::flag))
     }
 
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> BackendFuture<'_, u64> {
         let range = (until.min(MAX_COUNT), limit.min(MAX_SWEPT));
         let retries = u8::from(action == DeadJobAction::Retry);
-        let script = self.call(&SWEEP_DEAD).arg(range).arg(retries);
+        // Finding nothing is at stake too, because an earlier copy may have swept the jobs.
+        let script = self.change(&SWEEP_DEAD, |_| true).arg(range).arg(retries);
         Box::pin(self.request("sweep_dead", script, timeout, reply::number))
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::RedisJobBackend;
-pub(super) use super::reply::{RepairStatus, repair_status};
+use super::reply::{RepairStatus, repair_status};
 use super::scripts::REPAIR;
-use crate::backend::redis::client::script::ScriptCall;
-use crate::backend::redis::client::topology::Topology;
+use crate::backend::redis::master::script_call::ScriptCall;
+use crate::backend::redis::topology::Topology;
 use crate::backend::{Away, BackendError, BackendResult};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 

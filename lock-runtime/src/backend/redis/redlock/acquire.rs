@@ -14,8 +14,8 @@ use super::stragglers::Stragglers;
 use super::votes_in_flight::{PendingClaim, VoteRequest};
 use super::{list_errors, no_majority};
 use crate::backend::redis::RedisBackend;
-use crate::backend::redis::client::connection::Connection;
-use crate::backend::redis::client::script::ScriptCall;
+use crate::backend::redis::master::link::Link;
+use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::redis::release::Wake;
 use crate::backend::{
     Acquired, AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Fences,
@@ -37,7 +37,7 @@ pub(super) async fn request_vote(
     request: Arc<ScriptCall>,
     timeout: Duration,
 ) -> BackendResult<Vote> {
-    let may_send = |connection: &Connection| pending_claim.begin_vote(server, connection);
+    let may_send = |link: &Link| pending_claim.begin_vote(server, link);
     let vote = member.vote(&request, timeout, may_send).await;
     match &vote {
         Err(_) if matches!(pending_claim.vote(server), VoteRequest::NotSent) => {}

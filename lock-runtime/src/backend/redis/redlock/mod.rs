@@ -84,7 +84,7 @@ use crate::backend::net::settings::BackendSettings;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::endpoint::Endpoint;
 use crate::backend::redis::client::url::{self, endpoint};
-use crate::backend::redis::server_check::is_fatal;
+use crate::backend::redis::topology::is_fatal;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::wake_subscribers::Notifier;
 use crate::backend::{
@@ -107,7 +107,7 @@ impl RedlockBackend {
     /// [`LockError::InvalidUrl`] names the invalid part of the URL. [`LockError::InvalidOption`]
     /// reports an invalid setting.
     pub(crate) fn new(urls: &[Url], settings: &BackendSettings) -> Result<Self, LockError> {
-        if settings.min_replicas > 0 {
+        if settings.min_replicas > Some(0) {
             return Err(LockError::invalid_option(
                 None,
                 "min_replicas",
@@ -142,8 +142,16 @@ impl RedlockBackend {
         let restart_guard = RestartGuard::new(endpoints, settings);
         let background = RuntimeRef::default();
         let mut of_members = settings.clone();
-        of_members.has_min_replicas = true;
-        let member = |locator| RedisBackend::at(locator, Arc::clone(&data_loss_epoch), background.clone(), &of_members);
+        of_members.min_replicas = Some(0);
+        let member = |locator| {
+            RedisBackend::at(
+                locator,
+                None,
+                Arc::clone(&data_loss_epoch),
+                background.clone(),
+                &of_members,
+            )
+        };
         let members = restart_guard.locators().map(member).collect();
         // Only simulation tests set `network`. Everything else needs the real clock, even if a
         // user's test pauses tokio's clock.

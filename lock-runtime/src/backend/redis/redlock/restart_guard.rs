@@ -287,7 +287,12 @@ impl ServerLocator for GuardedServer {
         Box::pin(std::future::ready(endpoint))
     }
 
-    fn check_server<'a>(&'a self, endpoint: &'a Endpoint, connection: &'a Multiplexer) -> BackendFuture<'a, ()> {
+    fn check_server<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+        connection: &'a Multiplexer,
+        _failover_epoch: u64,
+    ) -> BackendFuture<'a, ()> {
         Box::pin(async move { self.verify(&endpoint.address(), connection).await })
     }
 }

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use redis::{Value, cmd};
+use redis::{Cmd, Value, cmd};
 
-use crate::backend::redis::client::connection::{CommandError, Connection};
-use crate::backend::redis::client::script::ScriptCall;
+use crate::backend::redis::client::connection::CommandError;
 use crate::backend::redis::key_names::KeyNames;
+use crate::backend::redis::master::link::Link;
+use crate::backend::redis::master::script_call::ScriptCall;
+use crate::backend::redis::master::terms::{Requires, Stake, Terms};
 use crate::backend::redis::release::{Wake, release_script};
 use crate::backend::redis::reply::{self, remaining, unexpected};
 use crate::backend::redis::scripts::{ACQUIRE_VOTE, RAISE_FENCE};
@@ -72,7 +74,12 @@ pub(super) fn vote_script(claim: &Claim, ttl: Duration, proposal: u64) -> Script
     let names = KeyNames::new(claim.key().namespace());
     let keys = (claim.name(), names.fence_counter(), names.longest_ttl());
     let options = (claim.value.text(), millis(ttl), proposal);
-    ACQUIRE_VOTE.keys(3).arg(keys).arg(options)
+    let terms = Terms {
+        stake: Stake::Grant,
+        requires: Requires::NoEviction,
+        beside: None,
+    };
+    ACQUIRE_VOTE.keys(3).arg(keys).arg(options).on(terms, |_| true)
 }
 
 /// Builds a request that raises a server's counter to `fence`, if the claim holds the lock on that
@@ -92,7 +99,7 @@ pub(super) fn release_vote_script(claim: &Claim, leave: AfterRelease, wake: Wake
 impl RedisBackend {
     /// Opens the connection, unless it is open. Fails if this server may not vote yet.
     pub(super) async fn connect(&self, deadline: &Deadline) -> BackendResult<()> {
-        self.0.topology.connection("", deadline).await.map(drop)
+        self.0.topology.link("", deadline).await.map(drop)
     }
 
     /// Asks this server to grant the lock. `may_send` is called with the connection just before
@@ -101,11 +108,11 @@ impl RedisBackend {
         &self,
         call: &ScriptCall,
         timeout: Duration,
-        may_send: impl Fn(&Connection) -> bool + Send,
+        may_send: impl Fn(&Link) -> bool + Send,
     ) -> BackendResult<Vote> {
         let deadline = self.deadline(timeout)?;
-        let connection = self.0.topology.connection("", &deadline).await?;
-        let _permit = connection.admit(&deadline).await?;
+        let link = self.0.topology.link("", &deadline).await?;
+        let _permit = link.connection().admit(&deadline).await?;
         // Not `Transient`, or `Health` would report the server as down.
         let released = || {
             BackendError::new(
@@ -116,14 +123,16 @@ impl RedisBackend {
                  lock or given up",
             )
         };
-        let may_send = || if may_send(&connection) { Ok(()) } else { Err(released()) };
-        may_send()?;
-        let reply = match connection.run_command(call.by_hash(), &deadline).await {
-            Err(CommandError::NoScript) => {
-                // Check again: the claim may have been released during the first attempt.
-                may_send()?;
-                connection.run_command(&call.with_source(), &deadline).await
+        let send = async |command: &Cmd| {
+            // The claim may be released while the gate holds the request, or before a NOSCRIPT.
+            link.admit(call, &deadline).await?;
+            if !may_send(&link) {
+                return Err(released().into());
             }
+            link.send_script(call, std::slice::from_ref(command), &deadline).await
+        };
+        let reply = match send(call.by_hash()).await {
+            Err(CommandError::NoScript) => send(&call.with_source()).await,
             reply => reply,
         };
         parse_vote(&reply?)
@@ -173,13 +182,13 @@ impl RedisBackend {
         &self,
         call: &ScriptCall,
         timeout: Duration,
-        behind: Option<Connection>,
+        behind: Option<Link>,
     ) -> BackendResult<Released> {
         let deadline = self.deadline(timeout)?;
-        let connection = match behind {
-            Some(connection) => connection,
-            None => self.0.topology.connection("", &deadline).await?,
+        let link = match behind {
+            Some(link) => link,
+            None => self.0.topology.link("", &deadline).await?,
         };
-        reply::released(&connection.run_script(call, &deadline).await?)
+        reply::released(&link.run_script(call, &deadline).await?)
     }
 }

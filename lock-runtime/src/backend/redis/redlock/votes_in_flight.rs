@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::backend::redis::client::connection::Connection;
+use crate::backend::redis::master::link::Link;
 use crate::fence::Fence;
 use crate::sync::Mutex;
 
@@ -27,7 +27,7 @@ pub(super) enum VoteRequest {
     NotSent,
     /// The request awaits its reply on this connection. A release sent on the same connection
     /// arrives after the request.
-    InFlight(Connection),
+    InFlight(Link),
     /// The reply was lost. The request may arrive after a release.
     Lost,
     Answered,
@@ -44,10 +44,10 @@ impl PendingClaim {
 
     /// Records that a request is about to be sent on this connection. Returns false if the claim
     /// was released, in which case the request must not be sent.
-    pub(super) fn begin_vote(&self, server: usize, connection: &Connection) -> bool {
+    pub(super) fn begin_vote(&self, server: usize, link: &Link) -> bool {
         let mut votes = self.0.lock();
         if !votes.is_released {
-            votes.requests[server] = VoteRequest::InFlight(connection.clone());
+            votes.requests[server] = VoteRequest::InFlight(link.clone());
         }
         !votes.is_released
     }

@@ -10,7 +10,7 @@ async fn late_replies_keep_connection_alive() {
     let server = Server::start();
     let backend = backend(&server);
     let deadline = backend.deadline(LONG).unwrap();
-    let connection = backend.0.topology.connection(NAME, &deadline).await.unwrap();
+    let connection = backend.0.topology.link(NAME, &deadline).await.unwrap();
     // BLPOP delays this connection's replies. A new connection would reply first, but this one is
     // still alive.
     let slow = cmd("BLPOP").arg(("nothing", "0.1")).clone();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::*;
-use crate::backend::redis::client::script::words;
+use crate::backend::redis::master::script_call::words;
 use crate::backend::redis::release::SHORTENED;
 use crate::backend::redis::scripts::RELEASE_BATCH;
 

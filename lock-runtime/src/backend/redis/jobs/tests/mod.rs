@@ -12,7 +12,7 @@ use crate::backend::jobs::tests::scheduling::after;
 use crate::backend::jobs::tests::{StoreFixture, conformance};
 use crate::backend::jobs::{DueTime, JobResult};
 use crate::backend::redis::client::hash_slot::slot;
-use crate::backend::redis::jobs::repair::RepairStatus;
+use crate::backend::redis::jobs::reply::RepairStatus;
 use crate::backend::redis::jobs::scripts::REPAIR;
 use crate::backend::redis::test_server::{Server, started};
 use crate::backend::redis::{BackendSettings, RedisBackend};
@@ -155,26 +155,13 @@ async fn unsupported_job_expires_when_idle_worker_returns() {
 async fn all_keys_of_queue_share_one_slot() {
     let backend = backend("redis://127.0.0.1:1");
     for namespace in ["", "lock:", "{shop}:", "}", "%7B", "a}b{c}", "ä"] {
-        let calls = RedisJobBackend::new(
-            Arc::clone(&backend.0.topology),
-            RuntimeRef::default(),
-            Arc::clone(&backend.0.durability),
-            namespace,
-        );
+        let calls = RedisJobBackend::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace);
         let slots: BTreeSet<u16> = calls.keys.iter().map(|key| slot(key)).collect();
         assert_eq!(slots.len(), 1, "{namespace:?}: {:?}", calls.keys);
     }
     // Different namespaces can be on different nodes.
     let slot_of = |namespace| {
-        slot(
-            &RedisJobBackend::new(
-                Arc::clone(&backend.0.topology),
-                RuntimeRef::default(),
-                Arc::clone(&backend.0.durability),
-                namespace,
-            )
-            .channel,
-        )
+        slot(&RedisJobBackend::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace).channel)
     };
     assert_ne!(slot_of("lock:"), slot_of("shop:"));
 }
@@ -356,7 +343,7 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
         "~shop:*",
         "resetchannels",
     ];
-    rules.extend(["&shop:*", "+eval", "+evalsha", "+time", "+publish", "+get"]);
+    rules.extend(["&shop:*", "+eval", "+evalsha", "+time", "+publish", "+get", "+info"]);
     let commands: Vec<String> = COMMANDS
         .iter()
         .filter(|command| Some(**command) != missing)

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,14 +14,17 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Value, cmd};
 use tokio::sync::watch;
 
-use super::connection::{CommandError, Connection};
-use super::endpoint::{Endpoint, NamedBy, ServerLocator};
-use super::error::add_address;
-use super::hash_slot::SLOTS;
 use super::migration_target;
-use super::replication::ReplicatedServer;
-use super::reply::{self, field};
-use super::script::ScriptCall;
+use crate::backend::net::settings::BackendSettings;
+use crate::backend::redis::client::connection::CommandError;
+use crate::backend::redis::client::endpoint::{Endpoint, NamedBy, ServerLocator};
+use crate::backend::redis::client::error::add_address;
+use crate::backend::redis::client::hash_slot::SLOTS;
+use crate::backend::redis::client::reply::{self, field};
+use crate::backend::redis::master::Master;
+use crate::backend::redis::master::link::Link;
+use crate::backend::redis::master::observer::{Observer, Witnesses};
+use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::{
     Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT,
 };
@@ -36,14 +40,11 @@ const RETRY_DELAY_MS: Range<u64> = 5..40;
 
 pub(crate) struct Cluster(Arc<ClusterShared>);
 
-/// Wraps a node's locator so that the first connection verifies the server's version and settings.
-type AddCheck = Box<dyn Fn(Arc<dyn ServerLocator>) -> Arc<dyn ServerLocator> + Send + Sync>;
-
 struct ClusterShared {
     this: Weak<Self>,
     seeds: Vec<Endpoint>,
-    add_check: AddCheck,
-    min_replicas: Option<usize>,
+    settings: BackendSettings,
+    has_seen_replica: Arc<AtomicBool>,
     data_loss_epoch: Arc<watch::Sender<u64>>,
     background: RuntimeRef,
     map: Mutex<SlotMap>,
@@ -57,30 +58,29 @@ struct SlotMap {
     /// `host:port` of each slot's master. Empty before the first reply.
     masters: Vec<Option<Arc<str>>>,
     /// The known nodes, by `host:port`.
-    nodes: HashMap<Arc<str>, (Endpoint, ReplicatedServer)>,
+    nodes: HashMap<Arc<str>, (Endpoint, Arc<Master>)>,
     version: u64,
 }
 
 /// The master of a slot, according to one version of the slot map.
 struct SlotOwner {
     address: Arc<str>,
-    node: ReplicatedServer,
+    node: Arc<Master>,
     map_version: u64,
 }
 
 impl Cluster {
     pub(crate) fn new(
         seeds: Vec<Endpoint>,
-        add_check: AddCheck,
-        min_replicas: Option<usize>,
+        settings: BackendSettings,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: &RuntimeRef,
     ) -> Self {
         Self(Arc::new_cyclic(|this| ClusterShared {
             this: Weak::clone(this),
             seeds,
-            add_check,
-            min_replicas,
+            settings,
+            has_seen_replica: Arc::default(),
             data_loss_epoch,
             background: background.clone(),
             map: Mutex::default(),
@@ -89,15 +89,15 @@ impl Cluster {
     }
 
     /// Returns a connection to the node that owns `slot`, according to the cached slot map.
-    pub(crate) async fn connection(&self, slot: u16, deadline: &Deadline) -> Result<Connection, CommandError> {
+    pub(crate) async fn link(&self, slot: u16, deadline: &Deadline) -> Result<Link, CommandError> {
         match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
-            Ok(owner) => owner?.node.connection(deadline).await,
+            Ok(owner) => owner?.node.link(deadline).await,
             Err(_) => Err(no_node().into()),
         }
     }
 
     /// Returns the node that owns `slot`, according to the cached slot map.
-    pub(super) fn known_node(&self, slot: u16) -> Option<ReplicatedServer> {
+    pub(super) fn known_node(&self, slot: u16) -> Option<Arc<Master>> {
         let map = self.0.map.lock();
         let (_, node) = map.nodes.get(map.master_of(slot)?)?;
         Some(node.clone())
@@ -207,7 +207,7 @@ impl Cluster {
         deadline.runtime().spawn(refresh);
     }
 
-    pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<ReplicatedServer>> {
+    pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<Arc<Master>>> {
         let mut last = no_node();
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
@@ -295,11 +295,11 @@ impl ClusterShared {
         })
     }
 
-    fn node(&self, address: &str) -> BackendResult<ReplicatedServer> {
+    fn node(&self, address: &str) -> BackendResult<Arc<Master>> {
         self.get_or_add_node(&mut self.map.lock(), address)
     }
 
-    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> BackendResult<ReplicatedServer> {
+    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> BackendResult<Arc<Master>> {
         if let Some((_, node)) = map.nodes.get(address) {
             return Ok(node.clone());
         }
@@ -322,10 +322,11 @@ impl ClusterShared {
             endpoint: endpoint.clone(),
             cluster: Weak::clone(&self.this),
         };
-        let node = ReplicatedServer::new(
-            (self.add_check)(Arc::new(locator)),
-            self.min_replicas,
-            &endpoint.resolver,
+        let node = Master::new(
+            Arc::new(locator),
+            Observer::new(&self.settings, Witnesses::Cluster, Arc::clone(&self.has_seen_replica)),
+            None,
+            &self.settings,
             &self.data_loss_epoch,
             &self.background,
         );
@@ -400,8 +401,8 @@ impl ClusterShared {
 
     async fn read_masters(&self, address: String, deadline: &Deadline) -> BackendResult<Vec<Option<Arc<str>>>> {
         let read = async {
-            let connection = self.node(&address)?.connection(deadline).await?;
-            let reply = connection.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?;
+            let link = self.node(&address)?.link(deadline).await?;
+            let reply = link.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?;
             parse_masters(&reply, &address).ok_or_else(|| reply::unexpected(&reply))
         };
         read.await.map_err(|mut failure| {

@@ -4,17 +4,19 @@
 //! documents `?` as an unknown node, which need not be on the host that was asked. CLUSTER SLOTS
 //! cannot help, because it lists neither migrations nor a new node that has no slot yet.
 
+use std::sync::Arc;
+
 use redis::{Value, cmd};
 
-use super::connection::CommandError;
-use super::replication::ReplicatedServer;
-use super::reply;
+use crate::backend::redis::client::connection::CommandError;
+use crate::backend::redis::client::reply;
+use crate::backend::redis::master::Master;
 use crate::backend::{Away, BackendError, BackendResult};
 use crate::background::runtime::Deadline;
 
 /// Returns the IP address of the node to which `source` is moving `slot`, or `None` if the
 /// migration has ended. Every error is transient, because the migration will end.
-pub(super) async fn find(source: &ReplicatedServer, slot: u16, deadline: &Deadline) -> BackendResult<Option<String>> {
+pub(super) async fn find(source: &Arc<Master>, slot: u16, deadline: &Deadline) -> BackendResult<Option<String>> {
     let nodes = cluster_nodes(source, deadline).await.map_err(|error| {
         let reason = format!(
             "the key's hash slot is moving to a Redis Cluster node that has no host name, and CLUSTER NODES has \
@@ -26,9 +28,9 @@ pub(super) async fn find(source: &ReplicatedServer, slot: u16, deadline: &Deadli
     Ok(reply::text(&nodes).and_then(|nodes| parse(&nodes, slot)))
 }
 
-async fn cluster_nodes(source: &ReplicatedServer, deadline: &Deadline) -> Result<Value, CommandError> {
-    let connection = source.connection(deadline).await?;
-    connection.run_command(cmd("CLUSTER").arg("NODES"), deadline).await
+async fn cluster_nodes(source: &Arc<Master>, deadline: &Deadline) -> Result<Value, CommandError> {
+    let link = source.link(deadline).await?;
+    link.run_command(cmd("CLUSTER").arg("NODES"), deadline).await
 }
 
 /// Each line of CLUSTER NODES begins with `id ip:port@bus-port`. That of the source also has

@@ -1,24 +1,31 @@
-//! Routes each operation to the single server, or to the right node of a cluster.
+//! Finds the master for each request: a single server, the one that the sentinels name, or a node
+//! of a cluster.
+
+pub(super) mod cluster;
+mod migration_target;
+pub(super) mod sentinel;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use redis::{Cmd, Value};
 
-use super::batch::Replies;
-use super::cluster::Cluster;
-use super::connection::{CommandError, Connection};
-use super::hash_slot::slot;
-use super::posted::Sent;
-use super::replication::ReplicatedServer;
-use super::replication::confirmation::Confirmation;
-use super::script::{COMMAND, ScriptCall, words};
-use crate::backend::BackendResult;
-use crate::background::runtime::{BackgroundRuntime, Deadline};
+use self::cluster::Cluster;
+use super::client::batch::Replies;
+use super::client::connection::CommandError;
+use super::client::hash_slot::slot;
+use super::client::url::is_wrong_url;
+use super::master::Master;
+use super::master::link::{Link, Sent};
+use super::master::script_call::ScriptCall;
+use super::master::terms::Terms;
+use crate::backend::{BackendError, BackendResult, Cause};
+use crate::background::join_all::join_all;
+use crate::background::runtime::Deadline;
 
 pub(crate) enum Topology {
     Single {
-        node: ReplicatedServer,
+        node: Arc<Master>,
         /// True once the server has rejected a script with keys in several hash slots. That shows
         /// that the single address hides several shards, for example behind a proxy.
         is_sharded: Arc<AtomicBool>,
@@ -27,8 +34,22 @@ pub(crate) enum Topology {
 }
 
 impl Topology {
-    pub(crate) fn single(node: ReplicatedServer, is_sharded: Arc<AtomicBool>) -> Self {
-        Self::Single { node, is_sharded }
+    /// Connects to every master.
+    pub(crate) async fn connect(&self, deadline: &Deadline) -> BackendResult<()> {
+        let masters = self.masters(deadline).await?;
+        let results = join_all(masters.iter().map(|master| master.connect(deadline))).await;
+        let has_usable_node = results.iter().any(Result::is_ok);
+        for result in results {
+            match result {
+                Ok(()) => {}
+                Err(failure) if has_usable_node && !is_fatal(&failure) => tracing::warn!(
+                    error = failure.reason,
+                    "a Redis Cluster node is unavailable; its locks cannot be acquired until it recovers or fails over"
+                ),
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(())
     }
 
     /// Returns true if all keys of a script must be in one slot.
@@ -45,46 +66,39 @@ impl Topology {
 
     /// Returns a connection to the server that owns `key`. In a cluster, a request on that
     /// connection may still be redirected, because the key's slot can move at any time.
-    pub(crate) async fn connection(&self, key: &str, deadline: &Deadline) -> BackendResult<Connection> {
+    pub(crate) async fn link(&self, key: &str, deadline: &Deadline) -> BackendResult<Link> {
         Ok(match self {
-            Self::Single { node, .. } => node.connection(deadline).await?,
-            Self::Cluster(cluster) => Box::pin(cluster.connection(slot(key), deadline)).await?,
+            Self::Single { node, .. } => node.link(deadline).await?,
+            Self::Cluster(cluster) => Box::pin(cluster.link(slot(key), deadline)).await?,
         })
     }
 
-    /// Like [`connection`](Self::connection), but only if it is open. Pass `for_acquire` if a lease
-    /// may come of it.
-    pub(crate) fn open_connection(&self, key: &str, for_acquire: Option<&BackgroundRuntime>) -> Option<Connection> {
-        let of = |node: &ReplicatedServer| {
-            let connection = node.connections.current()?;
-            if let Some(runtime) = for_acquire {
-                node.prepare_renewals(&connection, runtime);
-            }
-            Some(connection)
-        };
+    /// Like [`link`](Self::link), but only if it is open.
+    pub(crate) fn open_link(&self, key: &str) -> Option<Link> {
         match self {
-            Self::Single { node, .. } => of(node),
-            Self::Cluster(cluster) => of(&cluster.known_node(slot(key))?),
+            Self::Single { node, .. } => node.open_link(),
+            Self::Cluster(cluster) => cluster.known_node(slot(key))?.open_link(),
         }
     }
 
-    /// Awaits the replies to a request that was `sent` on `connection`.
-    pub(crate) async fn receive<'a>(
+    /// Like [`Sent::receive`]. After an error, a retry finds a new master.
+    pub(crate) async fn receive(
         &self,
-        connection: &'a Connection,
         sent: Sent,
-        deadline: &'a Deadline,
-    ) -> Result<(Replies, Confirmation<'a>), CommandError> {
-        let received = connection.receive(sent, deadline).await;
+        terms: Terms<'_>,
+        is_at_stake: impl FnOnce(&Replies) -> bool,
+        deadline: &Deadline,
+    ) -> Result<Replies, CommandError> {
+        let received = sent.receive(terms, is_at_stake, deadline).await;
         if let (Err(_), Self::Cluster(cluster)) = (&received, self) {
             cluster.suspect_failover(deadline);
         }
         received
     }
 
-    pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<ReplicatedServer>> {
+    pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<Arc<Master>>> {
         match self {
-            Self::Single { node, .. } => Ok(vec![node.clone()]),
+            Self::Single { node, .. } => Ok(vec![Arc::clone(node)]),
             Self::Cluster(cluster) => cluster.masters(deadline).await,
         }
     }
@@ -99,10 +113,10 @@ impl Topology {
     /// argument must be its only key.
     pub(crate) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> BackendResult<Value> {
         if !self.is_cluster() {
-            let connection = self.connection(key, deadline).await?;
-            return Ok(connection.run_command(command, deadline).await?);
+            let link = self.link(key, deadline).await?;
+            return Ok(link.run_command(command, deadline).await?);
         }
-        Box::pin(self.run(key, &as_script(command), deadline)).await
+        Box::pin(self.run(key, &ScriptCall::of_command(command), deadline)).await
     }
 
     async fn send(&self, key: &str, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
@@ -124,12 +138,9 @@ impl Topology {
     }
 }
 
-/// Wraps a command whose first argument is its only key.
-pub(crate) fn as_script(command: &Cmd) -> ScriptCall {
-    let mut words = words(command);
-    let name = words.next();
-    let key = words.next();
-    COMMAND.keys(1).arg((key, name)).args(words)
+/// Returns true if `connect` must fail, even if enough other servers are usable.
+pub(crate) fn is_fatal(failure: &BackendError) -> bool {
+    failure.cause == Some(Cause::Durability) || is_wrong_url(failure)
 }
 
 /// Returns `Ok(None)` if the script did not run because its keys are on several nodes. Other

@@ -1,4 +1,5 @@
-//! Checks, on the first connection, that a server can store locks safely.
+//! Checks a new connection: each one looks at its master, and the first also tests that the server
+//! can run our scripts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,30 +8,22 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::OptionFuture;
 use redis::{Cmd, Pipeline, Value, cmd};
 use tokio::sync::watch;
-use tokio::time::timeout;
 
-use super::client::connection::{CommandError, parse_error};
-use super::client::endpoint::{Endpoint, ServerLocator};
-use super::client::error::{is_forbidden, no_reply, redis_error};
-use super::client::hash_slot::SLOTS;
-use super::client::multiplexer::Multiplexer;
-use super::client::sentinel::SentinelLocator;
-use super::client::server_info::ServerInfo;
-use super::client::topology::Topology;
-use super::client::url::is_wrong_url;
-use super::durability::Durability;
-use super::key_names::KeyNames;
-use super::reply::{text, unexpected};
-use super::scripts::{DELETE_PROBES, RENEW};
-use crate::backend::net::settings::BackendSettings;
-use crate::backend::{Applied, Away, BackendError, BackendFuture, BackendResult, BoxFuture, Cause};
-use crate::background::join_all::join_all;
+use super::observer::{Observer, Occasion};
+use crate::backend::redis::client::connection::{CommandError, parse_error};
+use crate::backend::redis::client::endpoint::{Endpoint, ServerLocator};
+use crate::backend::redis::client::error::{classify, is_forbidden, redis_error};
+use crate::backend::redis::client::hash_slot::SLOTS;
+use crate::backend::redis::client::multiplexer::Multiplexer;
+use crate::backend::redis::client::reply::{text, unexpected};
+use crate::backend::redis::client::server_info::ServerInfo;
+use crate::backend::redis::key_names::KeyNames;
+use crate::backend::redis::scripts::{DELETE_PROBES, RENEW};
+use crate::backend::{BackendError, BackendFuture, BackendResult, BoxFuture, runtime_ended};
 use crate::background::random::random_id;
-use crate::background::runtime::Deadline;
+use crate::background::runtime::RuntimeRef;
 use crate::duration::millis;
 
-/// The timeout for INFO and TIME. If a reply takes longer, the checks that need it are skipped.
-const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// A warning is logged if the server's clock differs from ours by more than this. Leases do not
 /// depend on the server's clock. Fencing tokens are derived from it, so a wrong clock can make them
 /// decrease after a failover.
@@ -44,66 +37,66 @@ const PROBES: usize = 16;
 /// The ttl of the test keys, in case the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
 
-/// Connects to every master. Opening a connection runs the server check.
-pub(super) async fn check(topology: &Topology, durability: &Durability, deadline: &Deadline) -> BackendResult<()> {
-    let nodes = topology.masters(deadline).await?;
-    let results = join_all(nodes.iter().map(|node| node.connections.open(deadline))).await;
-    let has_usable_node = results.iter().any(Result::is_ok);
-    for result in results {
-        match result {
-            Ok(_) => {}
-            Err(failure) if has_usable_node && !is_fatal(&failure) => tracing::warn!(
-                error = failure.reason,
-                "a Redis Cluster node is unavailable; its locks cannot be acquired until it recovers or fails over"
-            ),
-            Err(failure) => return Err(failure),
-        }
-    }
-    durability.record_masters_checked();
-    Ok(())
-}
-
-/// Returns true if `connect` must fail, even if enough other servers are usable.
-pub(super) fn is_fatal(failure: &BackendError) -> bool {
-    failure.cause == Some(Cause::Durability) || is_wrong_url(failure)
-}
-
-/// Wraps a [`ServerLocator`], and checks the server on the first connection.
-pub(super) struct HealthChecked {
-    locator: Arc<dyn ServerLocator>,
-    namespace: String,
+/// Wraps a [`ServerLocator`], and checks each connection to its server.
+pub(super) struct CheckedLocator {
+    pub(super) locator: Arc<dyn ServerLocator>,
+    pub(super) observer: Arc<Observer>,
+    pub(super) namespace: String,
     /// True for the CLI. The check then ignores permission errors, because the CLI acquires no
     /// locks, and its Redis user may have access only to another namespace.
-    is_operator: bool,
+    pub(super) is_operator: bool,
     /// The check sets this flag if the address is a proxy that rejects scripts with keys in several
     /// hash slots. `None` for a cluster node, which needs no such detection.
-    is_sharded: Option<Arc<AtomicBool>>,
-    durability: Arc<Durability>,
-    /// Makes the check run once, even for concurrent connections.
-    has_passed: AtomicBool,
+    pub(super) is_sharded: Option<Arc<AtomicBool>>,
+    /// True once the server has run our scripts. Later connections do not test that, because
+    /// renewals may be waiting for them.
+    pub(super) is_compatible: AtomicBool,
+    pub(super) background: RuntimeRef,
 }
 
-impl HealthChecked {
-    pub(super) fn new(
-        locator: Arc<dyn ServerLocator>,
-        settings: &BackendSettings,
-        is_sharded: Option<&Arc<AtomicBool>>,
-        durability: &Arc<Durability>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            locator,
-            namespace: settings.namespace.clone(),
-            is_operator: settings.is_operator,
-            is_sharded: is_sharded.cloned(),
-            durability: Arc::clone(durability),
-            has_passed: AtomicBool::new(false),
-        })
+impl CheckedLocator {
+    /// Sends all requests concurrently.
+    async fn check(&self, server: &str, connection: &Multiplexer, failover_epoch: u64) -> BackendResult<()> {
+        let occasion = Occasion {
+            server: server.to_owned(),
+            failover_epoch,
+            began: self.background.get().ok_or_else(runtime_ended)?.clock.now(),
+            known: None,
+        };
+        let send = |command| async move { connection.command(&command).await.map_err(classify) };
+        let look = self.observer.look(send, occasion);
+        // A login does not wait for the check of another, whose connection may hang.
+        if self.is_compatible.load(Ordering::Relaxed) {
+            return look.await?.map(drop);
+        }
+        let scripts = self.check_scripts(server, connection);
+        let (scripts, info, clock) = tokio::join!(biased; scripts, look, clock_difference(connection));
+        match scripts {
+            Err(failure) if self.is_operator && is_forbidden(&failure) => return info?.map(drop),
+            scripts => scripts?,
+        }
+        if let Some(info) = info?? {
+            check_server_info(server, &info)?;
+        }
+        match clock {
+            Ok(difference) if difference > MAX_CLOCK_DIFFERENCE => tracing::warn!(
+                server,
+                difference_ms = millis(difference),
+                "the Redis server's clock differs from this machine's clock; synchronize both with NTP"
+            ),
+            Ok(_) => {}
+            // TIME is the last command, so a proxy may have closed the connection for any other.
+            Err(failure) if is_closed(&failure) => return Err(failure),
+            Err(BackendError { reason, .. }) => {
+                tracing::info!(server, reason, "the server's clock could not be checked")
+            }
+        }
+        self.is_compatible.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
-    /// Checks that the server can store locks safely. Sends all requests concurrently.
-    async fn check(&self, endpoint: &Endpoint, connection: &Multiplexer) -> BackendResult<()> {
+    async fn check_scripts(&self, server: &str, connection: &Multiplexer) -> BackendResult<()> {
         let names = KeyNames::new(&self.namespace);
-        let server = endpoint.address();
         // Builds key names in the first and the last hash slot, for the test requests below. They
         // detect a cluster behind a `redis://` URL: a cluster node redirects at least one of the
         // two keys, unless it serves both slots.
@@ -113,16 +106,14 @@ impl HealthChecked {
         // which matches no holder, so the script renews nothing.
         let touch = |keys: &[String]| RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
         let is_single = self.is_sharded.is_some();
-        let probes = (is_single && !self.is_operator).then(|| check_scripts_reach_all_keys(&server, names, connection));
-        let (first, last, both, probed, info, clock) = tokio::join!(
+        let probes = (is_single && !self.is_operator).then(|| check_scripts_reach_all_keys(server, names, connection));
+        let (first, last, both, probed) = tokio::join!(
             biased;
             send(connection, touch(&slots[..1]).with_source()),
             // Use EVALSHA once, so that `connect` reports it if the user lacks that permission.
             send(connection, touch(&slots[1..]).into_command()),
             OptionFuture::from(is_single.then(|| send(connection, touch(&slots).with_source()))),
             OptionFuture::from(probes),
-            server_info(connection),
-            clock_difference(connection),
         );
         for reply in [first, last] {
             match reply {
@@ -142,53 +133,24 @@ impl HealthChecked {
                 Err(error) => return Err(error.into()),
             }
         }
-        match info {
-            Ok(info) => {
-                check_server_info(&server, &info)?;
-                self.durability.check_server(endpoint, &info)?;
-            }
-            Err(failure) => tracing::info!(
-                server,
-                reason = failure.reason,
-                "could not check the server's version, role, replicas, persistence and `maxmemory-policy`, because \
-                 the INFO command failed"
-            ),
-        }
-        match clock {
-            Ok(difference) if difference > MAX_CLOCK_DIFFERENCE => tracing::warn!(
-                server,
-                difference_ms = millis(difference),
-                "the Redis server's clock differs from this machine's clock; synchronize both with NTP"
-            ),
-            Ok(_) => {}
-            // TIME is the last command, so a proxy may have closed the connection for any other.
-            Err(failure) if is_closed(&failure) => return Err(failure),
-            Err(BackendError { reason, .. }) => {
-                tracing::info!(server, reason, "the server's clock could not be checked")
-            }
-        }
         Ok(())
     }
 }
 
-impl ServerLocator for HealthChecked {
+impl ServerLocator for CheckedLocator {
     fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         self.locator.endpoint()
     }
 
-    fn check_server<'a>(&'a self, endpoint: &'a Endpoint, connection: &'a Multiplexer) -> BackendFuture<'a, ()> {
+    fn check_server<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+        connection: &'a Multiplexer,
+        failover_epoch: u64,
+    ) -> BackendFuture<'a, ()> {
         Box::pin(async move {
-            self.locator.check_server(endpoint, connection).await?;
-            if self.has_passed.load(Ordering::Relaxed) {
-                return Ok(());
-            }
-            // A login does not wait for the check of another, whose connection may hang.
-            match self.check(endpoint, connection).await {
-                Ok(()) => self.has_passed.store(true, Ordering::Relaxed),
-                Err(failure) if self.is_operator && is_forbidden(&failure) => {}
-                Err(failure) => return Err(failure),
-            }
-            Ok(())
+            self.locator.check_server(endpoint, connection, failover_epoch).await?;
+            self.check(&endpoint.address(), connection, failover_epoch).await
         })
     }
 
@@ -198,10 +160,6 @@ impl ServerLocator for HealthChecked {
 
     fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
         self.locator.failover_epoch()
-    }
-
-    fn sentinels(&self) -> Option<SentinelLocator> {
-        self.locator.sentinels()
     }
 }
 
@@ -252,18 +210,6 @@ async fn send(connection: &Multiplexer, command: Cmd) -> Result<Value, CommandEr
     }
 }
 
-async fn send_with_timeout(connection: &Multiplexer, command: Cmd) -> BackendResult<Value> {
-    match timeout(OPTIONAL_REPLY_TIMEOUT, send(connection, command)).await {
-        Ok(result) => Ok(result?),
-        Err(_) => Err(no_reply("waiting for a reply from", Applied::No)),
-    }
-}
-
-async fn server_info(connection: &Multiplexer) -> BackendResult<ServerInfo> {
-    let reply = send_with_timeout(connection, cmd("INFO")).await?;
-    text(&reply).map(ServerInfo).ok_or_else(|| unexpected(&reply))
-}
-
 fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
     let version = info.get("redis_version").unwrap_or_default();
     let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
@@ -280,17 +226,11 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
             "the server does not report its Redis version; make sure that it is compatible with Redis 5.0 or later"
         ),
     }
-    // Reject a replica, unless it is a cluster node, which redirects requests to its master. Valkey
-    // calls the `redis_mode` field `server_mode`.
-    if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
-        // The error is transient, because the replica may become the master.
-        return Err(BackendError::transient(
-            Away::Refusing,
-            format!(
-                "the Redis server at {server} is a replica; connect to the master, or use a Sentinel URL such as \
-             `redis+sentinel://host:port,host:port/service`"
-            ),
-        ));
+    if info.get("maxmemory_policy").is_none() {
+        tracing::info!(
+            server,
+            "the server does not report its maxmemory-policy; make sure that the policy is `noeviction`"
+        );
     }
     Ok(())
 }
@@ -298,7 +238,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
 /// A lower bound on the difference between the server's clock and ours.
 async fn clock_difference(connection: &Multiplexer) -> BackendResult<Duration> {
     let before = SystemTime::now();
-    let reply = send_with_timeout(connection, cmd("TIME")).await?;
+    let reply = send(connection, cmd("TIME")).await?;
     let after = SystemTime::now();
     let server_time = parse_time(&reply).ok_or_else(|| unexpected(&reply))?;
     // The server read its clock at some point between `before` and `after`, so only a server time

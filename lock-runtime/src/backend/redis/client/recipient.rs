@@ -1,0 +1,69 @@
+//! [`Recipient`]: who gets the replies to an operation.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::batch::Replies;
+use crate::background::clock::BootInstant;
+
+/// A task adopts a request that has had no reply for once to twice this time. That is before the
+/// shortest timeout.
+pub(crate) const OVERDUE: Duration = Duration::from_millis(25);
+
+/// The replies to an operation, and how long the server took. If the connection breaks first, its
+/// multiplexer says why.
+pub(crate) type Reply = oneshot::Receiver<(Replies, Duration)>;
+
+pub(super) enum Recipient {
+    Task(oneshot::Sender<(Replies, Duration)>),
+    /// Is `None` only during its adoption.
+    Posted(Option<Box<dyn Posted>>),
+}
+
+/// A [posted](crate::backend::posted) request.
+pub(crate) trait Posted: Send {
+    fn posted_at(&self) -> BootInstant;
+
+    fn deliver(self: Box<Self>, replies: Replies, now: BootInstant, latency: Duration);
+
+    /// Leaves the request to a task. `reply` is `None` if the connection has not taken it.
+    fn adopt(self: Box<Self>, reply: Option<Reply>);
+}
+
+impl Recipient {
+    /// Leaves a post to a task, if it was made `until` then.
+    pub(super) fn take_post(&mut self, until: BootInstant) -> Option<Adoption> {
+        let Self::Posted(posted) = self else {
+            return None;
+        };
+        let posted = posted.take_if(|posted| posted.posted_at() <= until)?;
+        let (sender, reply) = oneshot::channel();
+        *self = Self::Task(sender);
+        Some(Adoption(posted, Some(reply)))
+    }
+
+    pub(super) fn deliver(self, replies: Replies, now: BootInstant, latency: Duration) {
+        match self {
+            // An error means that the caller has given up.
+            Self::Task(sender) => drop(sender.send((replies, latency))),
+            Self::Posted(Some(posted)) => posted.deliver(replies, now, latency),
+            Self::Posted(None) => {}
+        }
+    }
+}
+
+/// A posted request on its way to a task. Call [`start`](Self::start) after unlocking.
+#[must_use]
+pub(crate) struct Adoption(Box<dyn Posted>, Option<Reply>);
+
+impl Adoption {
+    /// Gives back a request that the connection has not taken.
+    pub(super) fn declined(posted: Box<dyn Posted>) -> Self {
+        Self(posted, None)
+    }
+
+    pub(crate) fn start(self) {
+        self.0.adopt(self.1);
+    }
+}

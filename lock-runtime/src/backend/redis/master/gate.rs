@@ -1,0 +1,160 @@
+//! [`Gate`]: holds a request, or its reply, until the master's view lets it pass.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::terms::Terms;
+use super::view::{Verdict, View};
+use super::waits::Wait;
+use super::{Master, messages};
+use crate::backend::redis::client::connection::Connection;
+use crate::backend::redis::client::error::no_reply;
+use crate::backend::{Applied, Away, BackendError, BackendResult};
+use crate::background::clock::BootInstant;
+use crate::background::runtime::{BackgroundRuntime, Deadline};
+
+/// The time between two looks while requests are held.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A grant that is unconfirmed for this long fails, and is released.
+const GRANT_PATIENCE: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy)]
+pub(super) struct Gate<'a> {
+    pub(super) master: &'a Arc<Master>,
+    pub(super) connection: &'a Connection,
+    pub(super) terms: Terms<'a>,
+}
+
+impl Gate<'_> {
+    /// Returns how many replicas a WAIT behind the request must ask for, or `None` if it may not be
+    /// sent now. A look that is due goes with the request, so it takes no round trip of its own.
+    pub(super) fn try_admit(self, now: BootInstant, runtime: &Arc<BackgroundRuntime>) -> Option<usize> {
+        let view = self.master.observer.view.borrow();
+        let due_since = now.minus(self.terms.look_interval());
+        let is_due = !view.has_looked_since(due_since);
+        let admitted = view.admit(self.terms);
+        drop(view);
+        if is_due {
+            self.master.look(due_since, self.terms.beside, runtime);
+        }
+        admitted
+    }
+
+    /// Like [`try_admit`](Self::try_admit), but waits.
+    pub(super) async fn admit(self, deadline: &Deadline) -> BackendResult<usize> {
+        let runtime = deadline.runtime();
+        let now = runtime.clock.now();
+        match self.try_admit(now, runtime) {
+            Some(replicas) => Ok(replicas),
+            None => Box::pin(self.until(now, deadline, deadline, |view| view.admit(self.terms))).await,
+        }
+    }
+
+    /// Returns true if the reply to a request counts, which was `sent` then, and which this many
+    /// `replicas` have confirmed.
+    pub(super) fn counts(self, sent: BootInstant, replicas: usize) -> bool {
+        self.counts_in(&self.master.observer.view.borrow(), sent, replicas)
+    }
+
+    /// Waits until the reply [`counts`](Self::counts). `wait` has followed the request. After an
+    /// error, the master has applied the request, but a failover may undo it.
+    pub(super) async fn pass(
+        self,
+        sent: BootInstant,
+        mut wait: Option<Arc<Wait>>,
+        deadline: &Deadline,
+    ) -> BackendResult<()> {
+        let needs_replica = self.terms.stake.needs_replica();
+        let patience = if self.terms.stake.is_grant() {
+            deadline.within(GRANT_PATIENCE)
+        } else {
+            deadline.clone()
+        };
+        let mut replicas = 0;
+        loop {
+            if let Some(wait) = wait.take().filter(|_| needs_replica) {
+                replicas = self.master.count_replicas(self.connection, &wait, deadline).await?;
+            }
+            let missing = |view: &View| match view.verdict(self.terms.requires) {
+                _ if self.counts_in(view, sent, replicas) => Some(0),
+                Verdict::WaitFor(wanted) if needs_replica && replicas < wanted => Some(wanted),
+                _ => None,
+            };
+            let wanted = self.until(sent, deadline, &patience, missing).await?;
+            if wanted == 0 {
+                return Ok(());
+            }
+            let waits = &self.master.waits;
+            wait = Some(waits.request(
+                self.connection,
+                wanted,
+                self.terms.mark(),
+                deadline.runtime(),
+                Arc::clone,
+            ));
+        }
+    }
+
+    fn counts_in(self, view: &View, sent: BootInstant, replicas: usize) -> bool {
+        // The view may come from a newer connection, and so from a server that lacks the write.
+        let may_be_undone = self.terms.stake.needs_replica() && replicas == 0 && self.connection.is_closed();
+        !may_be_undone && view.counts(self.terms, sent, self.connection.failover_epoch(), replicas)
+    }
+
+    /// Keeps the view current until `decide` returns something, for a request that was `made` then.
+    /// It waits for a look until the `deadline`, and for a better verdict while it has `patience`.
+    async fn until<T>(
+        self,
+        made: BootInstant,
+        deadline: &Deadline,
+        patience: &Deadline,
+        decide: impl Fn(&View) -> Option<T>,
+    ) -> BackendResult<T> {
+        let runtime = deadline.runtime();
+        let mut changes = self.master.observer.view.subscribe();
+        loop {
+            let look_since = {
+                let view = changes.borrow_and_update();
+                if let Some(decided) = decide(&view) {
+                    return Ok(decided);
+                }
+                if let Some(failure) = self.failure(&view, made, deadline, patience) {
+                    return Err(failure);
+                }
+                match view.verdict(self.terms.requires) {
+                    Verdict::Refuse(_) => made,
+                    _ => runtime.clock.now().minus(POLL_INTERVAL),
+                }
+            };
+            self.master.look(look_since, self.terms.beside, runtime);
+            let _changed = deadline.within(POLL_INTERVAL).limit(changes.changed()).await;
+        }
+    }
+
+    /// Returns why a request that is held should wait no longer.
+    fn failure(self, view: &View, made: BootInstant, deadline: &Deadline, patience: &Deadline) -> Option<BackendError> {
+        if self.connection.is_closed() || self.connection.failover_epoch() != view.failover_epoch {
+            return Some(messages::replaced());
+        }
+        let has_timed_out = deadline.left().is_zero();
+        if has_timed_out && self.connection.is_stalled() {
+            return Some(no_reply("waiting for a reply from", Applied::No));
+        }
+        // A refusal needs evidence from after the request, so a mended server works at once.
+        let is_late_again = view.stall.is_some_and(|stall| stall.until >= made);
+        match (view.verdict(self.terms.requires), &view.look, view.min_replicas) {
+            (Verdict::Refuse(risk), Some(look), _) if look.began >= made => Some(messages::refusal(risk, look)),
+            (Verdict::Stalled, _, Some(wanted)) if is_late_again || has_timed_out => {
+                Some(messages::too_few_replicas(wanted))
+            }
+            (Verdict::Stalled, _, None) if patience.left().is_zero() => Some(messages::unconfirmed(view)),
+            (Verdict::BelieveNothing, ..) if patience.left().is_zero() => Some(messages::replaced()),
+            // Only a look is missing, which is a request like any other.
+            _ if has_timed_out => Some(BackendError {
+                away: Away::Slow,
+                ..no_reply("waiting for a reply from", Applied::No)
+            }),
+            _ => None,
+        }
+    }
+}

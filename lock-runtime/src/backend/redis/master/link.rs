@@ -1,0 +1,252 @@
+//! [`Link`]: a connection to a master, on which each request and each reply passes the [`Gate`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{Cmd, Value, cmd};
+
+use super::Master;
+use super::gate::Gate;
+use super::observer::Witnesses;
+use super::script_call::ScriptCall;
+use super::terms::{Requires, Stake, Terms};
+use super::view::Verdict;
+use super::waits::Wait;
+use crate::backend::posted::InFlight;
+use crate::backend::redis::client::batch::{Operation, Replies};
+use crate::backend::redis::client::connection::{CommandError, Connection, Pending};
+use crate::backend::written::Written;
+use crate::backend::{BackendError, BackendResult};
+use crate::background::clock::BootInstant;
+use crate::background::runtime::{BackgroundRuntime, Deadline};
+
+#[derive(Clone)]
+pub(crate) struct Link {
+    pub(super) master: Arc<Master>,
+    pub(super) connection: Connection,
+}
+
+/// A request that has been sent, and that a task awaits.
+pub(crate) struct Sent {
+    pub(crate) link: Link,
+    pub(super) pending: Pending,
+    /// The WAIT that follows the request.
+    pub(super) wait: Option<Arc<Wait>>,
+}
+
+impl Master {
+    /// Returns the main connection.
+    pub(crate) async fn link(self: &Arc<Self>, deadline: &Deadline) -> Result<Link, CommandError> {
+        let connection = self.main.get(deadline).await;
+        let link = self.link_to(connection.map_err(CommandError::Unavailable)?);
+        link.prepare_renewals(deadline.runtime());
+        Ok(link)
+    }
+
+    /// Like [`link`](Self::link), but only if it is open.
+    pub(crate) fn open_link(self: &Arc<Self>) -> Option<Link> {
+        Some(self.link_to(self.main.current()?))
+    }
+
+    /// Connects, and fails if the server would lose locks.
+    pub(crate) async fn connect(self: &Arc<Self>, deadline: &Deadline) -> BackendResult<()> {
+        let link = self.link_to(self.main.open(deadline).await?);
+        let terms = Terms {
+            requires: Requires::NoEviction,
+            ..Terms::PLAIN
+        };
+        link.gate(terms).admit(deadline).await.map(drop)
+    }
+
+    /// Runs a script on the connection that suits it. Set `with_asking` after an ASK redirect: a
+    /// cluster node serves a slot that is still migrating to it only if ASKING is sent first.
+    pub(crate) async fn run_script(
+        self: &Arc<Self>,
+        call: &ScriptCall,
+        with_asking: bool,
+        deadline: &Deadline,
+    ) -> Result<Value, CommandError> {
+        let stake = call.terms().stake;
+        let own = if stake == Stake::Renewal {
+            // A renewal does not wait for its own connection to open.
+            self.renewals.current()
+        } else if call.is_large_transfer {
+            let connection = Box::pin(self.slow_connection(deadline)).await;
+            Some(connection.map_err(CommandError::Unavailable)?)
+        } else {
+            None
+        };
+        let link = match own {
+            Some(connection) => self.link_to(connection),
+            None => self.link(deadline).await?,
+        };
+        let _permit = if stake.is_grant() {
+            Some(link.connection.admit(deadline).await?)
+        } else {
+            None
+        };
+        if with_asking {
+            // Use EVAL, not EVALSHA: ASKING covers only the next command, so a retry after NOSCRIPT
+            // would run without ASKING.
+            Box::pin(link.send_script(call, &[cmd("ASKING"), call.with_source()], deadline)).await
+        } else {
+            link.run_script(call, deadline).await
+        }
+    }
+
+    fn link_to(self: &Arc<Self>, connection: Connection) -> Link {
+        let master = Arc::clone(self);
+        Link { master, connection }
+    }
+}
+
+impl Link {
+    /// Send no request on it, because that would pass no gate.
+    pub(crate) fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    /// Returns true if a grant that comes as a message needs no gate. Nothing can hold that back,
+    /// and the script that sends it cannot wait for replicas.
+    pub(crate) fn believes_messages(&self) -> bool {
+        let observer = &self.master.observer;
+        let view = observer.view.borrow();
+        let has_sentinels = matches!(observer.witnesses, Witnesses::Sentinels(_));
+        view.min_replicas == Some(0) || (!has_sentinels && view.verdict(Requires::Nothing) == Verdict::GoAlone)
+    }
+
+    /// Runs a script by its hash, or by its source if the server replies NOSCRIPT.
+    ///
+    /// The first call of a script on this connection sends the source at once. After a restart or a
+    /// failover it would otherwise take two round trips, and later calls could overtake it.
+    pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
+        if !self.connection.is_first_call_of(call.script) {
+            match self
+                .send_script(call, std::slice::from_ref(call.by_hash()), deadline)
+                .await
+            {
+                Err(CommandError::NoScript) => {}
+                reply => return reply,
+            }
+        }
+        Box::pin(self.send_script(call, &[call.with_source()], deadline)).await
+    }
+
+    /// Waits until the call may be sent. Returns how many replicas a WAIT behind it must ask for.
+    pub(crate) async fn admit(&self, call: &ScriptCall, deadline: &Deadline) -> BackendResult<usize> {
+        self.gate(call.terms()).admit(deadline).await
+    }
+
+    /// Returns the command for a posted call, as [`run_script`](Self::run_script) chooses it.
+    pub(crate) fn command_for(&self, call: ScriptCall) -> [Cmd; 1] {
+        if self.connection.is_first_call_of(call.script) {
+            [call.with_source()]
+        } else {
+            [call.into_command()]
+        }
+    }
+
+    /// Sends `commands`, of which the last is that of `call`, and returns its reply.
+    pub(crate) async fn send_script(
+        &self,
+        call: &ScriptCall,
+        commands: &[Cmd],
+        deadline: &Deadline,
+    ) -> Result<Value, CommandError> {
+        let terms = call.terms();
+        let replicas = self.admit(call, deadline).await?;
+        let _uploading = self.connection.begin_upload(call.upload_bytes(), deadline);
+        let operation = Operation::Commands(commands);
+        let sent = self.send_admitted(operation, terms, replicas, call.written.clone(), deadline);
+        let is_at_stake = |replies: &Replies| replies.iter().last().is_some_and(call.is_at_stake);
+        let replies = sent.receive(terms, is_at_stake, deadline).await?;
+        self.connection.check(replies.into_values().last().unwrap_or_default())
+    }
+
+    pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
+        let sent = self.send(Operation::Commands(std::slice::from_ref(command)), None, deadline);
+        let replies = sent.receive(Terms::PLAIN, |_| false, deadline).await?;
+        self.connection.check(replies.into_values().next().unwrap_or_default())
+    }
+
+    /// Sends a request on [`Terms::PLAIN`], which is always admitted. Notifies `written` when it
+    /// has been written to the socket.
+    pub(crate) fn send(&self, operation: Operation<'_>, written: Option<Arc<Written>>, deadline: &Deadline) -> Sent {
+        let runtime = deadline.runtime();
+        let replicas = self.gate(Terms::PLAIN).try_admit(runtime.clock.now(), runtime);
+        debug_assert_eq!(replicas, Some(0), "a plain request waits for nothing");
+        self.send_admitted(operation, Terms::PLAIN, 0, written, deadline)
+    }
+
+    fn send_admitted(
+        &self,
+        operation: Operation<'_>,
+        terms: Terms<'_>,
+        replicas: usize,
+        written: Option<Arc<Written>>,
+        deadline: &Deadline,
+    ) -> Sent {
+        let connection = &self.connection;
+        let (pending, wait) = if replicas == 0 {
+            (connection.send(operation, written, deadline), None)
+        } else {
+            let queue = |wait: &Arc<Wait>| (connection.queue(operation, deadline), Some(Arc::clone(wait)));
+            let waits = &self.master.waits;
+            waits.request(connection, replicas, terms.mark(), deadline.runtime(), queue)
+        };
+        let link = self.clone();
+        Sent { link, pending, wait }
+    }
+
+    pub(super) fn gate<'a>(&'a self, terms: Terms<'a>) -> Gate<'a> {
+        Gate {
+            master: &self.master,
+            connection: &self.connection,
+            terms,
+        }
+    }
+
+    /// Call this before a lease may come of a request.
+    pub(super) fn prepare_renewals(&self, runtime: &BackgroundRuntime) {
+        let may_wait = self.master.observer.view.borrow().may_send_wait();
+        if may_wait || self.connection.is_congested(runtime) {
+            self.master.renewals.open_in_background(runtime);
+        }
+    }
+}
+
+impl Sent {
+    pub(crate) fn of(posted: InFlight) -> Option<Box<Self>> {
+        posted.downcast().ok()
+    }
+
+    /// Returns what is left of the request's `timeout`.
+    pub(crate) fn left_of(&self, timeout: Duration, now: BootInstant) -> Duration {
+        timeout.saturating_sub(now.since(self.pending.at.time))
+    }
+
+    /// Returns the replies, once they count. `terms` are those on which the request was sent. Only
+    /// a reply that `is_at_stake` waits for a replica; a refusal does not.
+    pub(crate) async fn receive(
+        self,
+        mut terms: Terms<'_>,
+        is_at_stake: impl FnOnce(&Replies) -> bool,
+        deadline: &Deadline,
+    ) -> Result<Replies, CommandError> {
+        let sent = self.pending.at.time;
+        let replies = self.link.connection.receive(self.pending, deadline).await?;
+        // Nothing was applied, so there is nothing to believe.
+        if replies.iter().all(|reply| matches!(reply, Value::ServerError(_))) {
+            return Ok(replies);
+        }
+        if terms.stake.needs_replica() && !is_at_stake(&replies) {
+            terms.stake = Stake::Reply;
+        }
+        let gate = self.link.gate(terms);
+        if !gate.counts(sent, 0) {
+            let passed = Box::pin(gate.pass(sent, self.wait, deadline)).await;
+            passed.map_err(BackendError::in_later_step)?;
+        }
+        Ok(replies)
+    }
+}

@@ -1,0 +1,134 @@
+//! The errors and warnings that follow from a master's view.
+
+use super::report::{Persistence, Replica};
+use super::terms::Requires;
+use super::view::{Look, Risk, Verdict, View};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind};
+
+/// With `--appendonly yes`, Redis starts empty unless it has finished writing that file.
+const TURN_ON_AOF: &str =
+    "start it with `--appendonly yes` (if it has data, first take the steps in `lock_runtime::guide::redis`)";
+
+/// Managed services forbid CONFIG SET, so this names the setting and not a command.
+pub(super) fn refusal(risk: Risk, look: &Look) -> BackendError {
+    let server = &look.server;
+    BackendError::not_durable(match risk {
+        Risk::Eviction => format!(
+            "Redis at {server} evicts locks when it is full (`{}`); set `maxmemory-policy noeviction` in its \
+             configuration or in your provider's console",
+            look.report.eviction.as_deref().unwrap_or_default()
+        ),
+        Risk::NoAof => format!(
+            "Redis at {server} has no AOF, so a restart loses jobs and `once` results, also on a replica; \
+             {TURN_ON_AOF}, or turn on AOF in your provider's console"
+        ),
+        Risk::NoAofOrReplica => format!(
+            "Redis at {server} has neither AOF nor a replica that is in sync, so a crash loses jobs and `once` \
+             results; {TURN_ON_AOF}, or add AOF or a replica in your provider's console"
+        ),
+        Risk::InfoDenied => format!(
+            "the user may not run INFO on Redis at {server}, so it is unknown whether jobs and `once` results are \
+             safe there; give the user `+info`"
+        ),
+    })
+}
+
+pub(super) fn wrong_role(server: &str, role: &str) -> BackendError {
+    if role != "slave" {
+        return BackendError::permanent(format!(
+            "the Redis server at {server} has the role `{role}`, so another server may grant the same locks; connect \
+             to a server whose role is `master`"
+        ));
+    }
+    // Transient, because the replica may become the master.
+    let reason = format!(
+        "the Redis server at {server} is a replica; unless a failover is in progress, connect to the master, or use \
+         a Sentinel URL such as `redis+sentinel://host:port,host:port/service`"
+    );
+    BackendError::transient(Away::Refusing, reason)
+}
+
+pub(super) fn too_few_replicas(wanted: usize) -> BackendError {
+    let reason = format!(
+        "too few Redis replicas confirmed the request in time (`min_replicas` is {wanted}); check that the replicas \
+         are reachable"
+    );
+    BackendError::new(BackendErrorKind::Unconfirmed, Away::Refusing, Applied::No, reason)
+}
+
+/// The master replies, so this is no outage. Nor is [`unconfirmed`].
+pub(super) fn replaced() -> BackendError {
+    let reason = "the Redis master is being replaced, or has closed the connection, so its reply does not count; try \
+                  again";
+    BackendError::transient(Away::No, reason)
+}
+
+pub(super) fn unconfirmed(view: &View) -> BackendError {
+    let advice = match view.alone_since {
+        Some(_) => {
+            "the master may be cut off, because too few of its sentinels or of its cluster's masters are known to \
+             reach it; check them, and the network"
+        }
+        None => "try again, and check the replicas unless a failover is in progress",
+    };
+    let reason = format!("no Redis replica confirmed the request in time, so a failover could lose it; {advice}");
+    BackendError::transient(Away::No, reason)
+}
+
+/// The warnings that hold for a master. Each is logged when it begins to hold.
+#[derive(Default)]
+pub(super) struct Warnings {
+    of_settings: Option<&'static str>,
+    of_replica: Option<&'static str>,
+}
+
+impl Warnings {
+    pub(super) fn update(&mut self, view: &View) {
+        let Some(look) = &view.look else { return };
+        let server = &look.server;
+        let warn = |last: &mut Option<&'static str>, warning: Option<&'static str>| {
+            if std::mem::replace(last, warning) != warning
+                && let Some(warning) = warning
+            {
+                tracing::warn!(server, "{warning}");
+            }
+        };
+        warn(&mut self.of_settings, of_settings(view, look));
+        match view.verdict(Requires::Nothing) {
+            Verdict::GoAlone if view.min_replicas.is_none() => warn(&mut self.of_replica, of_replica(view, look)),
+            Verdict::WaitFor(_) if self.of_replica.take().is_some() => tracing::info!(
+                server,
+                "a replica of the Redis server has caught up, so locks, jobs and results wait for it"
+            ),
+            _ => {}
+        }
+    }
+}
+
+fn of_settings(view: &View, look: &Look) -> Option<&'static str> {
+    let needs_info = view.checks_durability || view.min_replicas.is_none();
+    (needs_info && look.report.persistence == Persistence::Denied).then_some(
+        "the Redis user may not run INFO, so the server's settings and replicas are not checked, and eviction or a \
+         failover can lose locks; give the user `+info`",
+    )
+}
+
+fn of_replica(view: &View, look: &Look) -> Option<&'static str> {
+    match look.report.replica {
+        _ if view.wait_denied_at.is_some() => Some(
+            "the Redis server has a replica, but refuses WAIT, so a failover can lose locks, jobs and results; give \
+             the user `+wait`, or accept that with `min_replicas(0)`",
+        ),
+        Replica::Unjudged => Some(
+            "the Redis server lists a replica, but does not tell whether it is in sync, so nothing waits for it, and \
+             a failover can lose locks, jobs and results; set `min_replicas(1)` if the server has WAIT, or accept \
+             that with `min_replicas(0)`",
+        ),
+        Replica::Untold => None,
+        Replica::Absent if !look.has_seen_replica => None,
+        Replica::Absent | Replica::Stalled | Replica::InSync => Some(
+            "the Redis server's replica has disconnected or stalled, so locks, jobs and results are confirmed without \
+             it until it is back, and a failover can lose them; check the replica",
+        ),
+    }
+}

@@ -1,0 +1,103 @@
+//! One Redis master: its connections, and what the manager believes of it.
+//!
+//! All connections of a master share one [`view`]. [`looks`] keep it current, and a pure function
+//! turns it into a verdict. Every request goes through a [`link`], whose [`gate`] asks that verdict
+//! before the request is sent, and again before its reply counts.
+//!
+//! | request | refused without | counts |
+//! | --- | --- | --- |
+//! | renew a lease or a job lease | | always |
+//! | release, also by force; lease, park, start, settle or withdraw a job; sign off; repair a queue; write a schedule's record; raise or draw a fencing token; any read | | unless the master is being replaced |
+//! | ask for a key's unfinished jobs | persistence | the same |
+//! | store or fetch a result; `forget`; cancel, retry or purge jobs; acquire for a stored job | | once the replica has it, too |
+//! | acquire; a Redlock vote | `noeviction` | the same |
+//! | acquire with `once`; enqueue | `noeviction`, persistence | the same |
+//!
+//! A job lease needs no replica, because the grant of the job's lock follows it. Nor does a fencing
+//! token, because the new master's tokens follow the clock.
+
+mod gate;
+pub(super) mod link;
+mod looks;
+mod messages;
+pub(super) mod observer;
+mod posted;
+mod report;
+pub(super) mod script_call;
+pub(super) mod server_check;
+pub(super) mod terms;
+pub(super) mod view;
+mod waits;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use tokio::sync::watch;
+
+use self::observer::Observer;
+use self::server_check::CheckedLocator;
+use self::waits::WaitsByConnection;
+use super::client::connection::Connection;
+use super::client::connection_pool::Connections;
+use super::client::endpoint::ServerLocator;
+use crate::backend::net::settings::BackendSettings;
+use crate::backend::{Away, BackendResult};
+use crate::background::runtime::{Deadline, RuntimeRef};
+
+/// Connects on the first request.
+pub(crate) struct Master {
+    main: Connections,
+    /// Opened only if `main` would delay renewals: by a WAIT, which blocks it, or because transfers
+    /// fill the link.
+    renewals: Connections,
+    /// For what would delay all requests behind it: a large transfer, or a test of a late replica.
+    slow: Connections,
+    observer: Arc<Observer>,
+    waits: WaitsByConnection,
+}
+
+impl Master {
+    /// `is_sharded` is set if the address turns out to hide several shards. It is `None` for a
+    /// cluster node.
+    pub(crate) fn new(
+        locator: Arc<dyn ServerLocator>,
+        observer: Arc<Observer>,
+        is_sharded: Option<Arc<AtomicBool>>,
+        settings: &BackendSettings,
+        data_loss_epoch: &Arc<watch::Sender<u64>>,
+        background: &RuntimeRef,
+    ) -> Arc<Self> {
+        let locator: Arc<dyn ServerLocator> = Arc::new(CheckedLocator {
+            locator,
+            observer: Arc::clone(&observer),
+            namespace: settings.namespace.clone(),
+            is_operator: settings.is_operator,
+            is_sharded,
+            is_compatible: AtomicBool::new(false),
+            background: background.clone(),
+        });
+        let connections = || {
+            Connections::new(
+                Arc::clone(&locator),
+                settings.resolver.clone(),
+                Arc::clone(data_loss_epoch),
+                background.clone(),
+            )
+        };
+        Arc::new(Self {
+            main: connections(),
+            renewals: connections(),
+            slow: connections(),
+            observer,
+            waits: WaitsByConnection::default(),
+        })
+    }
+
+    /// Falls back to the main connection, because a full server refuses a further one.
+    async fn slow_connection(&self, deadline: &Deadline) -> BackendResult<Connection> {
+        match self.slow.get(deadline).await {
+            Err(failure) if failure.away != Away::Silent => self.main.get(deadline).await,
+            connection => connection,
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! [`Observer`]: keeps a master's [`View`], and asks the master for what it needs.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use redis::{Cmd, Value};
+use tokio::sync::{Notify, watch};
+
+use super::messages::{Warnings, wrong_role};
+use super::report::{Persistence, Replica, Report, silence_of_majority};
+use super::view::{Event, Look, Standing, View};
+use crate::backend::net::settings::BackendSettings;
+use crate::backend::redis::client::batch::command;
+use crate::backend::redis::client::error::{classify, code};
+use crate::backend::redis::client::reply::{field, pairs, text};
+use crate::backend::redis::client::server_info::ServerInfo;
+use crate::backend::{Away, BackendError, BackendResult};
+use crate::background::clock::BootInstant;
+use crate::sync::Mutex;
+
+/// While a replica confirms, the sentinels are asked only this often, to learn of new ones.
+const SENTINEL_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(crate) struct Observer {
+    pub(super) view: watch::Sender<View>,
+    pub(super) witnesses: Witnesses,
+    /// Shared by all masters of a cluster.
+    has_seen_replica: Arc<AtomicBool>,
+    /// `None` for the CLI, which only inspects and repairs. Lock this after `view`.
+    warnings: Option<Mutex<Warnings>>,
+    /// When the last look began, with or without an answer. Held while one runs.
+    pub(super) looking: Arc<tokio::sync::Mutex<Option<BootInstant>>>,
+    /// Held while a test of the replicas runs.
+    pub(super) testing: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Who can replace a master.
+pub(crate) enum Witnesses {
+    /// Nobody that the manager knows of.
+    Unknown,
+    Cluster,
+    /// They are asked when this is notified, and answer through [`Observer::record_standing`].
+    Sentinels(Arc<Notify>),
+}
+
+/// Where and when a look is taken.
+pub(super) struct Occasion {
+    pub(super) server: String,
+    pub(super) failover_epoch: u64,
+    pub(super) began: BootInstant,
+    /// What the last look on this connection has found.
+    pub(super) known: Option<Persistence>,
+}
+
+impl Observer {
+    pub(crate) fn new(
+        settings: &BackendSettings,
+        witnesses: Witnesses,
+        has_seen_replica: Arc<AtomicBool>,
+    ) -> Arc<Self> {
+        let unasked = |is_disputed| Standing {
+            is_disputed,
+            asked_at: None,
+            vouched_at: None,
+        };
+        let view = View {
+            min_replicas: settings.min_replicas,
+            checks_durability: settings.checks_durability(),
+            standing: match witnesses {
+                Witnesses::Unknown => None,
+                Witnesses::Cluster => Some(unasked(false)),
+                Witnesses::Sentinels(_) => Some(unasked(true)),
+            },
+            ..View::default()
+        };
+        Arc::new(Self {
+            view: watch::Sender::new(view),
+            witnesses,
+            has_seen_replica,
+            warnings: (!settings.is_operator).then(Mutex::default),
+            looking: Arc::default(),
+            testing: Arc::default(),
+        })
+    }
+
+    pub(crate) fn record_standing(&self, standing: Standing) {
+        self.record(None, Event::Witnessed(standing));
+    }
+
+    pub(crate) fn record_failover(&self) {
+        self.record(None, Event::FailedOver);
+    }
+
+    /// Ignores an event of a connection whose `failover_epoch` is over.
+    pub(super) fn record(&self, failover_epoch: Option<u64>, event: Event) {
+        self.view.send_modify(|view| {
+            if failover_epoch.is_none_or(|epoch| epoch == view.failover_epoch) {
+                view.apply(event);
+                if let Some(warnings) = &self.warnings {
+                    warnings.lock().update(view);
+                }
+            }
+        });
+    }
+
+    /// Looks at the master, and returns its INFO if it has one. An error changes nothing. The
+    /// inner one means that the connection must not be used.
+    ///
+    /// This takes one round trip, unless the master has changed.
+    pub(super) async fn look<F: Future<Output = BackendResult<Value>>>(
+        &self,
+        send: impl Fn(Cmd) -> F,
+        occasion: Occasion,
+    ) -> BackendResult<BackendResult<Option<ServerInfo>>> {
+        let ask = async |command: Cmd| answer(send(command).await?);
+        let ask_if = async |is_needed: bool, command| {
+            if is_needed {
+                ask(command).await.map(Some)
+            } else {
+                Ok(None)
+            }
+        };
+        let Occasion { began, known, .. } = occasion;
+        let (info, role, nodes) = tokio::try_join!(
+            biased;
+            ask(command("INFO")),
+            ask_if(known == Some(Persistence::Denied), command("ROLE")),
+            ask_if(self.needs_cluster_nodes(), command(("CLUSTER", "NODES"))),
+        )?;
+        let is_denied = info.as_ref().is_err_and(|error| code(error) == Some("NOPERM"));
+        let info = info.ok().as_ref().and_then(text).map(ServerInfo);
+        let mut report = match (&info, role) {
+            // Such a server reports that it has no AOF, even while it reads that file.
+            (Some(info), _) if info.get("loading") == Some("1") => {
+                let reason = "the Redis server is still loading its data";
+                return Err(BackendError::transient(Away::Refusing, reason));
+            }
+            (Some(info), _) => Report::of_info(info),
+            (None, _) if !is_denied => Report::default(),
+            (None, Some(role)) => Report::of_role(&role.unwrap_or_default()),
+            (None, None) => Report::of_role(&ask(command("ROLE")).await?.unwrap_or_default()),
+        };
+        if let Some(role) = &report.other_role
+            && !self.is_in_cluster(info.as_ref())
+        {
+            return Ok(Err(wrong_role(&occasion.server, role)));
+        }
+        // A managed service counts each CONFIG as an error, so a connection asks only once.
+        match known {
+            _ if report.persistence != Persistence::Managed || !self.view.borrow().checks_durability => {}
+            Some(known @ (Persistence::Off | Persistence::Managed)) => report.persistence = known,
+            _ => {
+                let settings = ask(command(("CONFIG", "GET", "appendonly")))
+                    .await?
+                    .ok()
+                    .and_then(pairs);
+                let value = settings.and_then(|settings| text(field(&settings, "appendonly")?));
+                if value.as_deref() == Some("no") {
+                    report.persistence = Persistence::Off;
+                }
+            }
+        }
+        if let Some(nodes) = nodes {
+            // A user who may not ask could otherwise never use a master without a replica.
+            let nodes = nodes.ok().as_ref().and_then(text).unwrap_or_default();
+            let now_us = info
+                .as_ref()
+                .and_then(|info| info.get("server_time_usec")?.parse::<u64>().ok());
+            let silence = silence_of_majority(&nodes, now_us.unwrap_or(0) / 1_000);
+            self.record_standing(Standing {
+                is_disputed: false,
+                asked_at: Some(began),
+                vouched_at: silence.map(|silence| began.minus(silence)),
+            });
+        }
+        self.record_report(report, occasion);
+        Ok(Ok(info))
+    }
+
+    fn record_report(&self, report: Report, occasion: Occasion) {
+        let has_replica = report.replica == Replica::InSync;
+        let look = Look {
+            began: occasion.began,
+            server: occasion.server,
+            report,
+            has_seen_replica: self.has_seen_replica.fetch_or(has_replica, Ordering::Relaxed) || has_replica,
+        };
+        self.record(Some(occasion.failover_epoch), Event::Looked(look));
+        self.ask_sentinels_if_due(occasion.began);
+    }
+
+    fn ask_sentinels_if_due(&self, now: BootInstant) {
+        let view = self.view.borrow();
+        if let (Witnesses::Sentinels(ask), Some(standing)) = (&self.witnesses, view.standing) {
+            let is_old = standing.asked_at < Some(now.minus(SENTINEL_INTERVAL));
+            if standing.is_disputed || is_old || view.alone_since.is_some() {
+                ask.notify_one();
+            }
+        }
+    }
+
+    fn needs_cluster_nodes(&self) -> bool {
+        let view = self.view.borrow();
+        let may_go_alone = view.alone_since.is_some() || view.stall.is_some() || view.look.is_none();
+        matches!(self.witnesses, Witnesses::Cluster) && view.min_replicas.is_none() && may_go_alone
+    }
+
+    /// Valkey calls the field `server_mode`.
+    fn is_in_cluster(&self, info: Option<&ServerInfo>) -> bool {
+        let mode = info.and_then(|info| info.get("redis_mode").or(info.get("server_mode")));
+        matches!(self.witnesses, Witnesses::Cluster) || mode == Some("cluster")
+    }
+}
+
+/// An error reply is an answer too, unless it says that the server cannot serve now.
+fn answer(reply: Value) -> BackendResult<redis::RedisResult<Value>> {
+    let reply = reply.extract_error();
+    if let Err(error) = &reply {
+        let failure = classify(error.clone());
+        if failure.is_away() || code(error) == Some("NOAUTH") {
+            return Err(failure);
+        }
+    }
+    Ok(reply)
+}

@@ -1,0 +1,74 @@
+//! Tests with the replies of Redis, and of servers that imitate it.
+
+use super::*;
+
+#[test]
+#[rustfmt::skip]
+fn info_is_judged_by_its_best_replica() {
+    use Replica::{Absent, InSync, Stalled, Unjudged, Untold};
+
+    let replica = |fields: &str| format!("master_repl_offset:90\r\nslave0:ip=a,{fields}\r\n");
+    let frozen = "port=1,state=online,offset=80,lag=10";
+    for (info, expected) in [
+        (String::new(),                                                    Untold),
+        ("connected_slaves:0".to_owned(),                                  Absent),
+        ("connected_slaves:1".to_owned(),                                  Unjudged),
+        (replica("port=1,state=online,offset=80,lag=9"),                   InSync),
+        (replica("port=1,state=wait_bgsave,offset=0,lag=0"),               Absent),
+        (replica("port=1,state=online,offset=0,lag=0"),                    Stalled),
+        (replica("port=1,state=online,offset=0,lag=0").replace("90", "0"), InSync),
+        (replica(frozen),                                                  Stalled),
+        (replica(frozen) + "slave1:port=2,state=online,offset=7,lag=0",    InSync),
+        (replica("port=0,state=online,offset=0,lag=0"),                    Unjudged),
+        // Kvrocks, and Dragonfly.
+        (replica("port=1,offset=80,lag=0"),                                Unjudged),
+        ("slave0:ip=a,port=1,state=online,lag=0".to_owned(),               Unjudged),
+    ] {
+        assert_eq!(Report::of_info(&ServerInfo(info.clone())).replica, expected, "{info}");
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn role_tells_of_replicas_too() {
+    for (reply, other_role, replica) in [
+        ("*3\r\n+master\r\n:90\r\n*0\r\n",                          None,          Replica::Absent),
+        ("*3\r\n+master\r\n:90\r\n*1\r\n*3\r\n+a\r\n+1\r\n+70\r\n", None,          Replica::InSync),
+        ("*3\r\n+master\r\n:90\r\n*1\r\n*3\r\n+a\r\n+1\r\n+0\r\n",  None,          Replica::Stalled),
+        ("*2\r\n+slave\r\n+a\r\n",                                  Some("slave"), Replica::Untold),
+        ("-NOPERM no permission\r\n",                               None,          Replica::Untold),
+    ] {
+        let report = Report::of_role(&redis::parse_redis_value(reply.as_bytes()).unwrap());
+        assert_eq!((report.other_role.as_deref(), report.replica), (other_role, replica), "{reply}");
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn cluster_master_with_replica_needs_majority_in_touch() {
+    let nodes = |[second, third]: [&str; 2], replica: &str| {
+        format!(
+            "aa h:1@2 myself,master - 0 5 1 connected 0-9\n\
+             bb h:3@4 master - {second} 10-19\n\
+             cc h:5@6 master - {third} 20-29 31\n\
+             dd h:7@8 {replica} 0 5 1 connected\n\
+             ee h:9@10 master - 0 99 0 connected\n"
+        )
+    };
+    let recent = "0 95 2 connected";
+    let earlier = "0 80 2 connected";
+    let silent = "97 95 2 connected";
+    let closed = "0 95 2 disconnected";
+    for (others, replica, millis) in [
+        ([earlier, recent], "slave aa",       Some(5)),
+        ([earlier, silent], "slave aa",       Some(20)),
+        ([earlier, silent], "slave,fail? aa", Some(20)),
+        ([earlier, silent], "slave,fail aa",  Some(0)),
+        ([silent, silent],  "slave,fail aa",  None),
+        ([closed, silent],  "slave aa",       None),
+        ([closed, closed],  "slave bb",       Some(0)),
+    ] {
+        let silence = silence_of_majority(&nodes(others, replica), 100);
+        assert_eq!(silence, millis.map(Duration::from_millis), "{others:?} {replica}");
+    }
+}

@@ -1,0 +1,126 @@
+//! [`ScriptCall`]: a call of a Lua script, with what it needs of the master.
+
+use std::sync::Arc;
+
+use redis::{Cmd, ToRedisArgs, Value};
+
+use super::terms::{Requires, Stake, Terms};
+use crate::backend::redis::client::script::LuaScript;
+use crate::backend::transfer::is_large;
+use crate::backend::written::Written;
+
+static COMMAND: LuaScript = LuaScript::new(&[include_str!("command.lua")]);
+
+pub(crate) struct ScriptCall {
+    pub(super) script: &'static LuaScript,
+    by_hash: Cmd,
+    /// True if the call or its reply is a large [transfer](crate::backend::transfer).
+    pub(super) is_large_transfer: bool,
+    stake: Stake,
+    requires: Requires,
+    beside: Option<String>,
+    pub(super) is_at_stake: fn(&Value) -> bool,
+    /// Notified when the call has been written to the socket.
+    pub(crate) written: Option<Arc<Written>>,
+}
+
+impl LuaScript {
+    /// Starts a call with `count` keys. Pass the keys as the first arguments.
+    pub(crate) fn keys(&'static self, count: usize) -> ScriptCall {
+        let mut by_hash = Cmd::with_capacity(2 * count + 8, 128 * count + 256);
+        by_hash.arg((&self.command(true), count));
+        ScriptCall {
+            script: self,
+            by_hash,
+            is_large_transfer: false,
+            stake: Stake::Reply,
+            requires: Requires::Nothing,
+            beside: None,
+            is_at_stake: |_| true,
+            written: None,
+        }
+    }
+}
+
+impl ScriptCall {
+    /// Wraps a command whose first argument is its only key.
+    pub(crate) fn of_command(command: &Cmd) -> Self {
+        let mut words = words(command);
+        let name = words.next();
+        let key = words.next();
+        COMMAND.keys(1).arg((key, name)).args(words)
+    }
+
+    pub(crate) fn arg(mut self, arg: impl ToRedisArgs) -> Self {
+        self.by_hash.arg(arg);
+        self
+    }
+
+    pub(crate) fn args(mut self, args: impl Iterator<Item: ToRedisArgs>) -> Self {
+        for arg in args {
+            self.by_hash.arg(arg);
+        }
+        self
+    }
+
+    /// The call keeps out of the way of those that wait for replicas.
+    pub(crate) fn renewal(mut self) -> Self {
+        self.stake = Stake::Renewal;
+        self
+    }
+
+    pub(crate) fn large_transfer(mut self) -> Self {
+        self.is_large_transfer = true;
+        self
+    }
+
+    /// Says how many bytes of jobs or results the call sends or gets.
+    pub(crate) fn transferring(self, bytes: usize) -> Self {
+        if is_large(bytes) { self.large_transfer() } else { self }
+    }
+
+    /// Replaces [`Terms::PLAIN`]. Only a reply that `is_at_stake` waits for a replica.
+    pub(crate) fn on(mut self, terms: Terms<'_>, is_at_stake: fn(&Value) -> bool) -> Self {
+        self.stake = terms.stake;
+        self.requires = terms.requires;
+        self.beside = terms.beside.map(str::to_owned);
+        self.is_at_stake = is_at_stake;
+        self
+    }
+
+    pub(super) fn terms(&self) -> Terms<'_> {
+        Terms {
+            stake: self.stake,
+            requires: self.requires,
+            beside: self.beside.as_deref(),
+        }
+    }
+
+    /// Returns the bytes that a large transfer sends, or 0 for any other call.
+    pub(super) fn upload_bytes(&self) -> usize {
+        if self.is_large_transfer {
+            words(&self.by_hash).map(<[u8]>::len).sum()
+        } else {
+            0
+        }
+    }
+
+    pub(crate) fn by_hash(&self) -> &Cmd {
+        &self.by_hash
+    }
+
+    pub(crate) fn into_command(self) -> Cmd {
+        self.by_hash
+    }
+
+    pub(crate) fn with_source(&self) -> Cmd {
+        self.script.with_source(Vec::from_iter(words(&self.by_hash).skip(2)))
+    }
+}
+
+pub(crate) fn words(command: &Cmd) -> impl Iterator<Item = &[u8]> {
+    command.args_iter().filter_map(|word| match word {
+        redis::Arg::Simple(word) => Some(word),
+        _ => None,
+    })
+}

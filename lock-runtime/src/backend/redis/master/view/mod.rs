@@ -1,0 +1,265 @@
+//! [`View`]: the latest that a manager has learned of one master, and the [`Verdict`] that follows.
+//! It does no I/O, and reads no clock.
+//!
+//! ```text
+//!              a WAIT times out              for 8 s, or the master lists none in sync,
+//! WaitFor ──────────────────────► Stalled ── and its witnesses vouch for the master ──► GoAlone
+//!    ▲                               │                                                     │
+//!    └───────────────────────────────┴──────── a replica confirms a test in time ──────────┘
+//! ```
+//!
+//! A master cannot tell a replica that has failed from one that has been promoted, and it accepts
+//! writes in both cases. Only its *witnesses* can: its sentinels, or the other masters of its
+//! cluster.
+
+use std::time::Duration;
+
+use super::report::{Persistence, Replica, Report};
+use super::terms::{Requires, Stake, Terms};
+use crate::background::clock::BootInstant;
+
+/// How long a replica may be late, before requests go on without it. A call that waits for an
+/// outage outlasts this by default.
+const LONGEST_STALL: Duration = Duration::from_secs(8);
+/// How long a word for a master lasts. A sentinel hears of each server once a second.
+pub(crate) const WORD_LASTS: Duration = Duration::from_secs(3);
+/// How long no WAIT is sent after the server has denied one.
+const DENIAL: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct View {
+    pub(super) min_replicas: Option<usize>,
+    pub(super) checks_durability: bool,
+    /// Connections with another one lead to a former master.
+    pub(super) failover_epoch: u64,
+    /// The last look that has had an answer.
+    pub(super) look: Option<Look>,
+    /// `None` if the master has no witnesses.
+    pub(super) standing: Option<Standing>,
+    pub(super) stall: Option<Stall>,
+    pub(super) wait_denied_at: Option<BootInstant>,
+    /// Since when there is no replica to wait for.
+    pub(super) alone_since: Option<BootInstant>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Look {
+    pub(super) began: BootInstant,
+    pub(super) server: String,
+    pub(super) report: Report,
+    /// True if any master of the manager has had a replica. A promoted one has none at first.
+    pub(super) has_seen_replica: bool,
+}
+
+/// What the witnesses say of a master.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Standing {
+    /// True if one reports a failover, or a newer master, or has yet to be asked.
+    pub(crate) is_disputed: bool,
+    /// Each has been asked since then, and has answered or failed.
+    pub(crate) asked_at: Option<BootInstant>,
+    /// When so many have last vouched for the master that the others could not replace it. `None`
+    /// if too few are in touch with it now.
+    pub(crate) vouched_at: Option<BootInstant>,
+}
+
+/// The first and the last WAIT that has timed out, since a replica last confirmed a test in time.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Stall {
+    since: BootInstant,
+    pub(super) until: BootInstant,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Event {
+    Looked(Look),
+    Witnessed(Standing),
+    WaitTimedOut(BootInstant),
+    WaitDenied(BootInstant),
+    /// The replicas have confirmed a new write within one WAIT.
+    TestPassed,
+    /// Another server is the master now.
+    FailedOver,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Refuse(Risk),
+    /// The master may be being replaced.
+    BelieveNothing,
+    /// What needs a replica must wait for a change of the view.
+    Stalled,
+    WaitFor(usize),
+    GoAlone,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Risk {
+    Eviction,
+    NoAof,
+    NoAofOrReplica,
+    InfoDenied,
+}
+
+impl View {
+    pub(super) fn verdict(&self, requires: Requires) -> Verdict {
+        let Some(look) = &self.look else {
+            return Verdict::BelieveNothing;
+        };
+        if self.checks_durability
+            && let Some(risk) = look.risk(requires)
+        {
+            return Verdict::Refuse(risk);
+        }
+        if self.min_replicas == Some(0) {
+            return Verdict::GoAlone;
+        }
+        if self.standing.is_some_and(|standing| standing.is_disputed) {
+            return Verdict::BelieveNothing;
+        }
+        let Some(alone_since) = self.alone_since else {
+            return match self.stall {
+                Some(_) => Verdict::Stalled,
+                None => Verdict::WaitFor(self.min_replicas.unwrap_or(1)),
+            };
+        };
+        // The message about a failover may be lost, so a word from before the replica left is void.
+        let is_vouched_for = |standing: Standing| {
+            standing.vouched_at >= Some(alone_since)
+                && standing.asked_at >= Some(alone_since.max(look.began.minus(WORD_LASTS)))
+        };
+        if self.standing.is_none_or(is_vouched_for) {
+            Verdict::GoAlone
+        } else {
+            Verdict::Stalled
+        }
+    }
+
+    /// Returns how many replicas a WAIT behind a request must ask for, or `None` if it may not be
+    /// sent. No acquire is, if its grant would only be released.
+    pub(super) fn admit(&self, terms: Terms<'_>) -> Option<usize> {
+        match self.verdict(terms.requires) {
+            Verdict::Refuse(_) => None,
+            Verdict::BelieveNothing | Verdict::Stalled if terms.stake.is_grant() => None,
+            Verdict::WaitFor(replicas) if terms.stake.needs_replica() => Some(replicas),
+            _ => Some(0),
+        }
+    }
+
+    /// Returns true if the reply to a request counts, which was `sent` on a connection with that
+    /// `failover_epoch`, and which this many `replicas` have confirmed.
+    pub(super) fn counts(&self, terms: Terms<'_>, sent: BootInstant, failover_epoch: u64, replicas: usize) -> bool {
+        if terms.stake == Stake::Renewal {
+            return true;
+        }
+        let lacks_look = terms.depend_on_look() && !self.has_looked_since(sent.minus(terms.look_interval()));
+        if lacks_look || failover_epoch != self.failover_epoch {
+            return false;
+        }
+        match self.verdict(terms.requires) {
+            Verdict::Refuse(_) | Verdict::BelieveNothing => false,
+            Verdict::GoAlone => true,
+            Verdict::Stalled | Verdict::WaitFor(_) => {
+                !terms.stake.needs_replica() || replicas >= self.min_replicas.unwrap_or(1)
+            }
+        }
+    }
+
+    pub(super) fn may_send_wait(&self) -> bool {
+        self.min_replicas
+            .map_or(self.alone_since.is_none(), |wanted| wanted > 0)
+    }
+
+    pub(super) fn has_looked_since(&self, time: BootInstant) -> bool {
+        self.look.as_ref().is_some_and(|look| look.began >= time)
+    }
+
+    /// Returns how many replicas a test should wait for, if its success would end a stall.
+    pub(super) fn replicas_to_test(&self) -> Option<usize> {
+        self.stall?;
+        match self.min_replicas {
+            None => self.lists_usable_replica().then_some(1),
+            fixed => fixed,
+        }
+    }
+
+    pub(super) fn apply(&mut self, event: Event) {
+        let mut at = None;
+        match event {
+            Event::Looked(look) if self.look.as_ref().is_some_and(|last| last.began > look.began) => {}
+            Event::Looked(look) => {
+                // The next replica starts afresh.
+                let has_left = self.min_replicas.is_none() && look.report.replica == Replica::Absent;
+                if has_left || look.report.other_role.is_some() {
+                    self.stall = None;
+                }
+                self.wait_denied_at.take_if(|at| look.began.since(*at) >= DENIAL);
+                at = Some(look.began);
+                self.look = Some(look);
+            }
+            Event::Witnessed(standing) => self.standing = Some(standing),
+            Event::WaitTimedOut(until) => {
+                self.stall.get_or_insert(Stall { since: until, until }).until = until;
+                at = Some(until);
+            }
+            Event::WaitDenied(time) => {
+                self.wait_denied_at = Some(time);
+                at = Some(time);
+            }
+            Event::TestPassed => self.stall = None,
+            Event::FailedOver => {
+                *self = Self {
+                    min_replicas: self.min_replicas,
+                    checks_durability: self.checks_durability,
+                    failover_epoch: self.failover_epoch + 1,
+                    standing: self.standing,
+                    ..Self::default()
+                }
+            }
+        }
+        self.alone_since = if self.lacks_replica() {
+            self.alone_since.or(at)
+        } else {
+            None
+        };
+    }
+
+    fn lacks_replica(&self) -> bool {
+        // A cluster's replica confirms nothing, because it refuses WAIT.
+        let is_master = self.look.as_ref().is_some_and(|look| look.report.other_role.is_none());
+        let is_given_up = self.stall.is_some_and(|it| it.until.since(it.since) >= LONGEST_STALL);
+        self.min_replicas.is_none() && is_master && (is_given_up || !self.lists_usable_replica())
+    }
+
+    fn lists_usable_replica(&self) -> bool {
+        let is_in_sync = self
+            .look
+            .as_ref()
+            .is_some_and(|it| it.report.replica == Replica::InSync);
+        is_in_sync && self.wait_denied_at.is_none()
+    }
+}
+
+impl Look {
+    fn risk(&self, requires: Requires) -> Option<Risk> {
+        let report = &self.report;
+        // A cluster's replica redirects the request to its master.
+        if requires == Requires::Nothing || report.other_role.is_some() {
+            return None;
+        }
+        if report.eviction.is_some() {
+            return Some(Risk::Eviction);
+        }
+        let lacks_replica = matches!(report.replica, Replica::Absent | Replica::Stalled) && !self.has_seen_replica;
+        match report.persistence {
+            _ if requires == Requires::NoEviction => None,
+            Persistence::Denied => Some(Risk::InfoDenied),
+            Persistence::Off => Some(Risk::NoAof),
+            Persistence::Managed if lacks_replica => Some(Risk::NoAofOrReplica),
+            Persistence::Managed | Persistence::AofOrUntold => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

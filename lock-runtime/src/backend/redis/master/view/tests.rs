@@ -1,0 +1,344 @@
+//! A table of histories and their verdicts, and random histories.
+
+use super::*;
+
+fn at(millis: u64) -> BootInstant {
+    BootInstant::from_nanos(0).plus(Duration::from_millis(100_000 + millis))
+}
+
+fn look(began: BootInstant, report: Report, has_seen_replica: bool) -> Event {
+    Event::Looked(Look {
+        began,
+        server: String::new(),
+        report,
+        has_seen_replica,
+    })
+}
+
+fn standing(asked_at: BootInstant, is_disputed: bool, vouches: bool) -> Event {
+    Event::Witnessed(Standing {
+        is_disputed,
+        asked_at: Some(asked_at),
+        vouched_at: vouches.then_some(asked_at),
+    })
+}
+
+/// Plays `history`, a list of events. A number sets the time, in seconds. A look is named for what
+/// it finds, and may have settings after a `+`.
+fn view_after(history: &str) -> View {
+    let mut view = View {
+        checks_durability: true,
+        ..View::default()
+    };
+    let mut now = at(0);
+    let mut has_seen_replica = false;
+    for word in history.split_whitespace() {
+        let (name, setting) = word.split_once('+').unwrap_or((word, ""));
+        let mut looked = |replica| {
+            has_seen_replica |= replica == Replica::InSync;
+            let report = Report {
+                other_role: (setting == "replica").then(|| "slave".to_owned()),
+                eviction: (setting == "evicts").then(|| "allkeys-lru".to_owned()),
+                persistence: match setting {
+                    "off" => Persistence::Off,
+                    "managed" => Persistence::Managed,
+                    "denied" => Persistence::Denied,
+                    _ => Persistence::AofOrUntold,
+                },
+                replica,
+            };
+            look(now, report, has_seen_replica)
+        };
+        let event = match name {
+            "in-sync" => looked(Replica::InSync),
+            "absent" => looked(Replica::Absent),
+            "stalled" => looked(Replica::Stalled),
+            "unjudged" => looked(Replica::Unjudged),
+            "untold" => looked(Replica::Untold),
+            "late" => Event::WaitTimedOut(now),
+            "prompt" => Event::TestPassed,
+            "no-wait" => Event::WaitDenied(now),
+            "failover" => Event::FailedOver,
+            "vouch" => standing(now, false, true),
+            "silence" => standing(now, false, false),
+            "dispute" => standing(now, true, true),
+            _ => {
+                match name {
+                    "min" => view.min_replicas = setting.parse().ok(),
+                    "unchecked" => view.checks_durability = false,
+                    seconds => now = at(seconds.parse::<u64>().unwrap() * 1_000),
+                }
+                continue;
+            }
+        };
+        view.apply(event);
+    }
+    view
+}
+
+#[test]
+#[rustfmt::skip]
+fn settings_decide_what_is_refused() {
+    use Risk::{Eviction, InfoDenied, NoAof, NoAofOrReplica};
+
+    for (history, of_lock, of_job) in [
+        ("absent",                                  None,           None),
+        ("absent+evicts",                           Some(Eviction), Some(Eviction)),
+        ("absent 1 absent+evicts",                  Some(Eviction), Some(Eviction)),
+        ("absent+evicts 1 absent",                  None,           None),
+        ("1 absent 0 absent+evicts",                None,           None),
+        ("unchecked absent+evicts",                 None,           None),
+        ("in-sync+off",                             None,           Some(NoAof)),
+        ("in-sync+managed",                         None,           None),
+        ("absent+managed",                          None,           Some(NoAofOrReplica)),
+        ("stalled+managed",                         None,           Some(NoAofOrReplica)),
+        ("unjudged+managed",                        None,           None),
+        ("untold+managed",                          None,           None),
+        ("in-sync+managed 1 absent+managed",        None,           None),
+        ("in-sync+managed failover absent+managed", None,           None),
+        ("in-sync+denied",                          None,           Some(InfoDenied)),
+        ("min+0 in-sync+denied",                    None,           Some(InfoDenied)),
+    ] {
+        let view = view_after(history);
+        let risk = |requires| match view.verdict(requires) {
+            Verdict::Refuse(risk) => Some(risk),
+            _ => None,
+        };
+        let risks = [Requires::Nothing, Requires::NoEviction, Requires::Persistence].map(risk);
+        assert_eq!(risks, [None, of_lock, of_job], "{history}");
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn history_decides_what_is_waited_for() {
+    use Verdict::{BelieveNothing, GoAlone, Stalled, WaitFor};
+
+    for (history, expected) in [
+        ("",                                            BelieveNothing),
+        ("in-sync",                                     WaitFor(1)),
+        ("absent",                                      GoAlone),
+        ("stalled",                                     GoAlone),
+        ("unjudged",                                    GoAlone),
+        ("absent+replica",                              WaitFor(1)),
+        ("absent 1 in-sync",                            WaitFor(1)),
+        ("in-sync late",                                Stalled),
+        ("in-sync late prompt",                         WaitFor(1)),
+        ("in-sync late 1 absent",                       GoAlone),
+        ("in-sync late 1 absent 2 in-sync",             WaitFor(1)),
+        ("in-sync late 7 late in-sync",                 Stalled),
+        ("in-sync late 60 in-sync",                     Stalled),
+        ("in-sync late 8 late",                         GoAlone),
+        ("in-sync late 10 late 11 in-sync",             GoAlone),
+        ("in-sync late 10 stalled 11 in-sync late",     GoAlone),
+        ("in-sync late 10 late 11 prompt",              WaitFor(1)),
+        ("in-sync no-wait 299 in-sync",                 GoAlone),
+        ("in-sync no-wait 300 in-sync",                 WaitFor(1)),
+        ("min+2 absent",                                WaitFor(2)),
+        ("min+2 in-sync late 60 late absent",           Stalled),
+        ("min+2 in-sync dispute",                       BelieveNothing),
+        ("min+0 in-sync dispute",                       GoAlone),
+        ("in-sync silence",                             WaitFor(1)),
+        ("in-sync dispute",                             BelieveNothing),
+        ("in-sync dispute 1 vouch",                     WaitFor(1)),
+        ("absent dispute",                              BelieveNothing),
+        ("in-sync vouch 1 absent",                      Stalled),
+        ("in-sync vouch 1 absent vouch",                GoAlone),
+        ("in-sync vouch 1 absent silence",              Stalled),
+        ("in-sync late 10 late silence",                Stalled),
+        ("absent vouch 3 absent",                       GoAlone),
+        ("absent vouch 4 absent",                       Stalled),
+        ("in-sync late failover",                       BelieveNothing),
+        ("in-sync late failover in-sync",               WaitFor(1)),
+    ] {
+        assert_eq!(view_after(history).verdict(Requires::Nothing), expected, "{history}");
+    }
+}
+
+/// What has happened to a master, kept apart from the view's own state.
+#[derive(Default)]
+struct History {
+    look: Option<(BootInstant, Report)>,
+    has_seen_replica: bool,
+    /// The WAITs that have timed out since a test has passed, or the replica has left.
+    timeouts: Vec<BootInstant>,
+    /// When the replica has last been worth waiting for.
+    relied_on_at: Option<BootInstant>,
+    standing: Option<Standing>,
+    failovers: u64,
+}
+
+impl History {
+    /// Draws the next event. A look without an answer is none, so only time passes.
+    fn next(&mut self, now: BootInstant, view: &View, random: &mut fastrand::Rng) -> Option<Event> {
+        use Persistence::{AofOrUntold, Denied, Managed, Off};
+        use Replica::{Absent, InSync, Stalled, Unjudged};
+
+        if self.has_usable_replica() {
+            self.relied_on_at = Some(now.minus(Duration::from_nanos(1)));
+        }
+        Some(match random.u8(..40) {
+            0..12 => {
+                let report = Report {
+                    other_role: None,
+                    eviction: (random.u8(..10) == 0).then(String::new),
+                    persistence: random.choice([AofOrUntold, AofOrUntold, Managed, Off, Denied])?,
+                    replica: random.choice([InSync, InSync, InSync, InSync, Absent, Stalled, Unjudged])?,
+                };
+                self.has_seen_replica |= report.replica == InSync;
+                if report.replica == Absent && view.min_replicas.is_none() {
+                    self.timeouts.clear();
+                }
+                self.look = Some((now, report.clone()));
+                look(now, report, self.has_seen_replica)
+            }
+            12..22 => {
+                self.timeouts.push(now);
+                Event::WaitTimedOut(now)
+            }
+            22..24 => {
+                self.timeouts.clear();
+                Event::TestPassed
+            }
+            24..34 if view.standing.is_some() => {
+                let event = standing(now, random.u8(..6) == 0, random.u8(..4) > 0);
+                if let Event::Witnessed(standing) = event {
+                    self.standing = Some(standing);
+                }
+                event
+            }
+            34 => {
+                self.failovers += 1;
+                self.look = None;
+                self.timeouts.clear();
+                Event::FailedOver
+            }
+            _ => return None,
+        })
+    }
+
+    fn has_usable_replica(&self) -> bool {
+        let stalled_for = self.timeouts.last().zip(self.timeouts.first());
+        let is_given_up = stalled_for.is_some_and(|(last, first)| last.since(*first) >= Duration::from_secs(8));
+        !is_given_up && self.look.as_ref().is_some_and(|(_, it)| it.replica == Replica::InSync)
+    }
+
+    fn must_refuse(&self, requires: Requires) -> bool {
+        let Some((_, report)) = &self.look else { return false };
+        let loses_jobs = match report.persistence {
+            Persistence::AofOrUntold => false,
+            Persistence::Off | Persistence::Denied => true,
+            Persistence::Managed => !self.has_seen_replica && report.replica != Replica::Unjudged,
+        };
+        match requires {
+            Requires::Nothing => false,
+            Requires::NoEviction => report.eviction.is_some(),
+            Requires::Persistence => report.eviction.is_some() || loses_jobs,
+        }
+    }
+
+    /// Checks what `view` decides for a request that is sent `now`. Returns true if it counts
+    /// without a replica, although it needs one.
+    fn check(&self, view: &View, terms: Terms<'_>, now: BootInstant, epoch: u64, replicas: usize) -> bool {
+        let counts = view.counts(terms, now, epoch, replicas);
+        let is_refused = matches!(view.verdict(terms.requires), Verdict::Refuse(_));
+        assert_eq!(
+            is_refused,
+            self.must_refuse(terms.requires),
+            "refusals follow the last look"
+        );
+        if terms.stake == Stake::Renewal {
+            assert!(counts && view.admit(terms).is_some(), "a renewal waits for nothing");
+            return false;
+        }
+        let is_watched = view.min_replicas != Some(0) && view.standing.is_some();
+        let is_disputed = is_watched && self.standing.is_none_or(|it| it.is_disputed);
+        if is_refused || is_disputed || epoch != self.failovers || self.look.is_none() {
+            assert!(!counts, "a refused or replaced master is not believed");
+            return false;
+        }
+        if terms.stake == Stake::Reply {
+            assert!(
+                counts || terms.requires != Requires::Nothing,
+                "a release waits for no replica"
+            );
+            return false;
+        }
+        let is_fresh = self
+            .look
+            .as_ref()
+            .is_some_and(|(at, _)| now.since(*at) <= Duration::from_secs(1));
+        let is_confirmed = replicas >= view.min_replicas.unwrap_or(1);
+        if !is_fresh || is_confirmed || view.min_replicas.is_some() || self.has_usable_replica() {
+            assert_eq!(
+                counts,
+                is_fresh && is_confirmed,
+                "a change needs a look, and its replicas"
+            );
+            let is_late = view.min_replicas != Some(0) && !self.timeouts.is_empty() && view.alone_since.is_none();
+            assert!(
+                !(is_late && terms.stake.is_grant() && view.admit(terms).is_some()),
+                "a stall holds acquires"
+            );
+            return false;
+        }
+        let vouched_at = self.standing.and_then(|it| it.vouched_at);
+        if is_watched && counts {
+            assert!(vouched_at > self.relied_on_at, "the replica may have become the master");
+            assert!(
+                vouched_at >= Some(now.minus(Duration::from_secs(4))),
+                "the word is too old"
+            );
+        }
+        assert!(
+            counts || (is_watched && vouched_at != Some(now)),
+            "a stall costs at most 8 s"
+        );
+        counts
+    }
+}
+
+#[test]
+fn random_histories_keep_all_rules() {
+    let mut confirmed_alone = 0;
+    for seed in 0..500 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut view = View {
+            min_replicas: random.choice([None, None, None, Some(0), Some(1), Some(2)]).unwrap(),
+            checks_durability: true,
+            standing: random.bool().then_some(Standing {
+                is_disputed: true,
+                asked_at: None,
+                vouched_at: None,
+            }),
+            ..View::default()
+        };
+        let mut history = History::default();
+        let mut now = at(0);
+        println!("seed {seed}");
+        for _ in 0..200 {
+            now = now.plus(Duration::from_millis(random.u64(1..1_500)));
+            if let Some(event) = history.next(now, &view, &mut random) {
+                view.apply(event);
+            }
+            let (stake, requires) = random
+                .choice([
+                    (Stake::Renewal, Requires::Nothing),
+                    (Stake::Reply, Requires::Nothing),
+                    (Stake::Change, Requires::Nothing),
+                    (Stake::Change, Requires::Persistence),
+                    (Stake::Grant, Requires::NoEviction),
+                    (Stake::GrantOrResult, Requires::Persistence),
+                ])
+                .unwrap();
+            let terms = Terms {
+                stake,
+                requires,
+                beside: None,
+            };
+            let epoch = history.failovers.saturating_sub(u64::from(random.u8(..10) == 0));
+            confirmed_alone += usize::from(history.check(&view, terms, now, epoch, random.usize(..3)));
+        }
+    }
+    assert!(confirmed_alone > 100, "{confirmed_alone}");
+}

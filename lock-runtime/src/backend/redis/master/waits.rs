@@ -1,0 +1,187 @@
+//! The WAIT commands of each connection, which concurrent writes share.
+//!
+//! A WAIT covers all earlier writes of its connection, and follows them at once, so it takes no
+//! round trip of its own. But the server runs no later command until it has ended. With one for
+//! each batch, a connection could serve only one batch for each round trip to the replica, and a
+//! stalled replica would block it for minutes. So a WAIT is sent at once only if no other is in
+//! flight.
+
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::Shared;
+use redis::Value;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+
+use crate::backend::redis::client::batch::{Operation, command};
+use crate::backend::redis::client::connection::{BLOCKING_TIMEOUT, Connection, ConnectionState};
+use crate::backend::redis::client::recipient::OVERDUE;
+use crate::backend::redis::client::script::LuaScript;
+use crate::background::clock::{BootInstant, Clock};
+use crate::background::runtime::BackgroundRuntime;
+use crate::duration::millis;
+use crate::sync::Mutex;
+
+static MARK: LuaScript = LuaScript::new(&[include_str!("mark.lua")]);
+
+/// With this many, a stalled replica delays other requests by at most 1.5 s.
+const MAX_IN_FLIGHT: u32 = 3;
+/// Lets the writes of a burst share a WAIT.
+const MIN_SPACING: Duration = Duration::from_millis(2);
+
+/// A posted request that lacks only the number of replicas. It gets `None` if that is overdue.
+type Parked = Box<dyn FnOnce(Option<usize>, BootInstant) + Send>;
+
+/// One WAIT.
+pub(super) struct Wait {
+    reply: Shared<oneshot::Receiver<Value>>,
+    /// `None` once the reply has come, or is overdue.
+    parked: Mutex<Option<Vec<Parked>>>,
+}
+
+impl Wait {
+    pub(super) fn reply(&self) -> Shared<oneshot::Receiver<Value>> {
+        self.reply.clone()
+    }
+
+    /// Keeps a request that this WAIT follows, until the reply.
+    pub(super) fn park(&self, request: Parked, now: BootInstant) {
+        let mut parked = self.parked.lock();
+        if let Some(requests) = &mut *parked {
+            return requests.push(request);
+        }
+        drop(parked);
+        request(None, now);
+    }
+}
+
+/// Ends the parked requests when it is dropped, so also at the end of the runtime.
+struct Parking {
+    wait: Arc<Wait>,
+    replicas: Option<usize>,
+    clock: Clock,
+}
+
+impl Drop for Parking {
+    fn drop(&mut self) {
+        let requests = self.wait.parked.lock().take();
+        let now = self.clock.now();
+        for request in requests.into_iter().flatten() {
+            request(self.replicas, now);
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct WaitsByConnection(Mutex<Vec<Arc<Waits>>>);
+
+struct Waits {
+    /// Weak, so that a WAIT without a reply does not keep a dead connection open.
+    connection: Weak<ConnectionState>,
+    /// The WAIT that has been requested, but not sent yet.
+    next: Mutex<Option<Arc<Wait>>>,
+    in_flight: Semaphore,
+    /// How long the last WAIT took.
+    round_trip: Mutex<Duration>,
+}
+
+impl WaitsByConnection {
+    /// Calls `queue` with a WAIT that follows what it adds to the connection's batch.
+    ///
+    /// Since Redis 7.2, WAIT covers only the writes of its own connection. To cover all earlier
+    /// ones, pass a `mark`: a key that begins with it is then written first.
+    pub(super) fn request<T>(
+        &self,
+        connection: &Connection,
+        replicas: usize,
+        mark: Option<&str>,
+        runtime: &BackgroundRuntime,
+        queue: impl FnOnce(&Arc<Wait>) -> T,
+    ) -> T {
+        let mark = mark.map(|beside| [MARK.with_source((1, format!("{beside}:mark")))]);
+        let waits = self.of(connection);
+        let mut next = waits.next.lock();
+        let mut sender = None;
+        let wait = next.get_or_insert_with(|| {
+            let channel = oneshot::channel();
+            sender = Some(channel.0);
+            Arc::new(Wait {
+                reply: channel.1.shared(),
+                parked: Mutex::new(Some(Vec::new())),
+            })
+        });
+        let output = queue(wait);
+        if let Some(mark) = &mark {
+            // This fails while the key's slot migrates. The WAIT then covers what it can.
+            drop(connection.multiplexer().queue(Operation::Commands(mark)));
+        }
+        let new = sender.map(|sender| (sender, Arc::clone(wait)));
+        drop(next);
+        if let Some((sender, wait)) = new {
+            let parking = Parking {
+                wait,
+                replicas: None,
+                clock: runtime.clock,
+            };
+            runtime.spawn(waits.deliver(replicas, parking, sender));
+        }
+        // Last, so that the task adds the WAIT before the driver writes.
+        connection.multiplexer().flush();
+        output
+    }
+
+    fn of(&self, connection: &Connection) -> Arc<Waits> {
+        let mut all = self.0.lock();
+        if let Some(waits) = all
+            .iter()
+            .find(|it| it.connection.as_ptr() == Arc::as_ptr(&connection.state))
+        {
+            return Arc::clone(waits);
+        }
+        all.retain(|waits| waits.connection.strong_count() > 0);
+        let waits = Arc::new(Waits {
+            connection: Arc::downgrade(&connection.state),
+            next: Mutex::default(),
+            in_flight: Semaphore::new(MAX_IN_FLIGHT as usize),
+            round_trip: Mutex::default(),
+        });
+        all.push(Arc::clone(&waits));
+        waits
+    }
+}
+
+impl Waits {
+    /// Sends the next WAIT, and passes its reply on.
+    async fn deliver(self: Arc<Self>, replicas: usize, mut parking: Parking, sender: oneshot::Sender<Value>) {
+        let mut send = pin!(self.send(replicas));
+        let early = timeout(OVERDUE, &mut send).await;
+        if let Ok(Some(Value::Int(count))) = early {
+            parking.replicas = usize::try_from(count).ok();
+        }
+        drop(parking);
+        let reply = match early {
+            Ok(reply) => reply,
+            Err(_) => send.await,
+        };
+        // An error means that no caller needs the confirmation.
+        drop(reply.map(|reply| sender.send(reply)));
+    }
+
+    /// Sends the next WAIT when it is due, and returns its reply.
+    async fn send(&self, replicas: usize) -> Option<Value> {
+        // Spread the WAITs over a round trip, so that no write to a far server waits long for the
+        // next one.
+        let spacing = (*self.round_trip.lock() / (MAX_IN_FLIGHT + 1)).max(MIN_SPACING);
+        drop(timeout(spacing, self.in_flight.acquire_many(MAX_IN_FLIGHT)).await);
+        let _permit = self.in_flight.acquire().await;
+        *self.next.lock() = None;
+        let wait = command(("WAIT", replicas, millis(BLOCKING_TIMEOUT)));
+        let replies = self.connection.upgrade()?.multiplexer.send_blocking(&wait);
+        let (replies, round_trip) = replies.await.ok()?;
+        *self.round_trip.lock() = round_trip;
+        replies.into_values().next()
+    }
+}

@@ -1,0 +1,246 @@
+//! Redis Sentinel: looks up the master for each new connection, and tells the master's view what
+//! the sentinels say of it.
+//!
+//! The `redis` crate's sentinel client is not used: it keeps using the old master after a failover
+//! (redis#1438), and writes to it again once it has restarted (measured: 40 writes in 10 s).
+
+mod queries;
+mod reports;
+mod watch;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use ::url::Url;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::Notify;
+use tokio::sync::watch::{Receiver, Sender};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+use self::reports::{Address, Heard};
+use crate::backend::net::settings::BackendSettings;
+use crate::backend::redis::client::endpoint::{Endpoint, NamedBy, ServerLocator};
+use crate::backend::redis::client::error::{is_login_refused, no_reply};
+use crate::backend::redis::client::url::{self, Sentinel};
+use crate::backend::redis::master::observer::{Observer, Witnesses};
+use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, Cause, invalid};
+use crate::background::runtime::RuntimeRef;
+use crate::error::LockError;
+use crate::sync::Mutex;
+
+/// When looking up the master, how long to wait for the remaining sentinels after the first one has
+/// replied.
+const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the first reply from any sentinel. It must be shorter than the timeout of
+/// `LockManager::connect`, so that the user sees that no sentinel replied instead of a generic
+/// timeout.
+const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
+
+pub(crate) struct SentinelLocator(Arc<Sentinels>);
+
+struct Sentinels {
+    service: String,
+    /// Those in the URL.
+    listed: Vec<Sentinel>,
+    /// Those, and the ones that they know, from the first lookup on. Lock this before `current`.
+    known: Mutex<BTreeMap<Address, Known>>,
+    /// The settings and credentials for the master. Its address is replaced by the one that the
+    /// sentinels report.
+    master: Endpoint,
+    observer: Arc<Observer>,
+    /// The observer notifies this to have all sentinels asked.
+    requested: Arc<Notify>,
+    failover_epoch: Sender<u64>,
+    /// Incremented on each failover, because the new master may lack the latest writes.
+    data_loss_epoch: Arc<Sender<u64>>,
+    /// The master that the most recent lookup has found.
+    current: Mutex<Option<Address>>,
+    /// True once a sentinel has refused a command.
+    has_warned: AtomicBool,
+    background: RuntimeRef,
+}
+
+struct Known {
+    sentinel: Sentinel,
+    heard: Heard,
+    _watch: AbortOnDropHandle<Option<()>>,
+}
+
+impl SentinelLocator {
+    /// Creates a locator for the master of `service`. Fails with [`LockError::InvalidUrl`], which
+    /// names the invalid part.
+    pub(crate) fn new(
+        urls: &[Url],
+        service: &str,
+        settings: &BackendSettings,
+        data_loss_epoch: Arc<Sender<u64>>,
+        background: RuntimeRef,
+    ) -> Result<Self, LockError> {
+        let mut listed = Vec::new();
+        let mut master = None;
+        for url in urls {
+            let (sentinel, its_master) = url::sentinel(url, settings)?;
+            listed.push(sentinel);
+            master = Some(its_master);
+        }
+        let no_sentinel = "the URL lists no sentinel; write for example `redis+sentinel://host:26379/mymaster`";
+        let requested = Arc::default();
+        Ok(Self(Arc::new(Sentinels {
+            service: service.to_owned(),
+            listed,
+            known: Mutex::default(),
+            master: master.ok_or_else(|| invalid("host", no_sentinel))?,
+            observer: Observer::new(settings, Witnesses::Sentinels(Arc::clone(&requested)), Arc::default()),
+            requested,
+            failover_epoch: Sender::new(0),
+            data_loss_epoch,
+            current: Mutex::default(),
+            has_warned: AtomicBool::new(false),
+            background,
+        })))
+    }
+
+    pub(crate) fn observer(&self) -> Arc<Observer> {
+        Arc::clone(&self.0.observer)
+    }
+}
+
+impl Drop for Sentinels {
+    fn drop(&mut self) {
+        // Ends the task that waits for this.
+        self.requested.notify_one();
+    }
+}
+
+impl Sentinels {
+    /// Returns the master that most sentinels report, so that one stale or hanging sentinel cannot
+    /// decide the result.
+    async fn master(&self) -> BackendResult<Address> {
+        // The time for votes begins when the first sentinel can be asked.
+        let lookups = self.listed.iter().flatten().map(Endpoint::until_resolved);
+        lookups.collect::<FuturesUnordered<_>>().next().await;
+        let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
+        let query = |sentinel| queries::master(sentinel, &self.service, &self.background);
+        let mut replies: FuturesUnordered<_> = self.listed.iter().map(query).collect();
+        let mut votes: BTreeMap<Option<Address>, usize> = BTreeMap::new();
+        let mut failures = Vec::new();
+        while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
+            match reply {
+                Err(failure) => failures.push(failure),
+                Ok(reply) => {
+                    deadline = deadline.min(Instant::now() + LATE_VOTE_TIMEOUT);
+                    let count = votes.entry(reply).or_default();
+                    *count += 1;
+                    if *count > self.listed.len() / 2 {
+                        break;
+                    }
+                }
+            }
+        }
+        let known = votes.iter().filter(|(reply, _)| reply.is_some());
+        // A tie may be between two spellings of one master.
+        let current = self.current.lock().clone();
+        match known.max_by_key(|(reply, count)| (**count, **reply == current)) {
+            Some((Some(address), _)) => Ok(address.clone()),
+            _ if votes.is_empty() => Err(self.no_vote(failures)),
+            _ => Err(BackendError {
+                cause: Some(Cause::UnknownService),
+                ..BackendError::permanent(format!(
+                    "the sentinels ({}) do not monitor a master named `{}`; use the name from the `sentinel monitor` \
+                     line of their configuration",
+                    self.addresses(),
+                    self.service
+                ))
+            }),
+        }
+    }
+
+    /// Builds the error for a lookup in which each sentinel has failed or stayed silent.
+    fn no_vote(&self, mut failures: Vec<BackendError>) -> BackendError {
+        let mistake = failures.iter().position(|failure| !failure.is_away());
+        let last = match mistake {
+            Some(index) => Some(failures.swap_remove(index)),
+            None => failures.pop(),
+        };
+        let last = last.unwrap_or_else(|| no_reply("connecting to", Applied::NotSent));
+        let addresses = self.addresses();
+        let reason = if is_login_refused(&last) {
+            format!(
+                "could not log in to the sentinels ({addresses}); put their login in the URL as \
+                 `?sentinel_user=…&sentinel_password=…`"
+            )
+        } else {
+            let hint = self.master.scheme_hint(&last);
+            format!(
+                "could not query any of the sentinels ({addresses}); last error: {}{hint}",
+                last.reason
+            )
+        };
+        // Another sentinel may come back, so a retry may help even after a mistake.
+        BackendError {
+            source: last.source,
+            ..BackendError::transient(last.away, reason)
+        }
+    }
+
+    fn addresses(&self) -> String {
+        let addresses: Vec<String> = self.listed.iter().map(|sentinel| sentinel[0].address()).collect();
+        addresses.join(", ")
+    }
+
+    /// Looks up the master, and records a failover if it is another than before.
+    async fn look_up(&self) -> BackendResult<Address> {
+        let master = self.master().await?;
+        let before = self.current.lock().replace(master.clone());
+        let has_failed_over = before.is_some_and(|before| before != master);
+        if has_failed_over {
+            self.observer.record_failover();
+            self.failover_epoch.send_modify(|count| *count += 1);
+        }
+        self.judge();
+        if has_failed_over {
+            // Last, because the renewals that this causes must reach the new master.
+            self.data_loss_epoch.send_modify(|count| *count += 1);
+        }
+        Ok(master)
+    }
+
+    async fn follow_master(&self) {
+        if let Err(failure) = self.look_up().await {
+            tracing::debug!(
+                reason = failure.reason,
+                "could not get the master's address from the sentinels"
+            );
+        }
+    }
+
+    /// Tells the view what the sentinels say of the current master. Returns true for a dispute.
+    fn judge(&self) -> bool {
+        let known = self.known.lock();
+        let Some(master) = self.current.lock().clone() else {
+            return false;
+        };
+        let heard = Vec::from_iter(known.iter().map(|(address, known)| (address, &known.heard)));
+        let standing = reports::standing(&master, &heard);
+        self.observer.record_standing(standing);
+        standing.is_disputed
+    }
+}
+
+impl ServerLocator for SentinelLocator {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
+        Box::pin(async {
+            self.0.start_watching();
+            let (host, port) = self.0.look_up().await?;
+            Ok(self.0.master.with_address(&host, port, NamedBy::Sentinels))
+        })
+    }
+
+    fn failover_epoch(&self) -> Option<Receiver<u64>> {
+        Some(self.0.failover_epoch.subscribe())
+    }
+}

@@ -1,0 +1,146 @@
+//! What the sentinels report, and the [`Standing`] of a master that follows from it.
+//!
+//! A planned failover is the work of one sentinel, and no other reports it before it has ended. So
+//! one is enough to dispute a master. Sentinels may spell an address differently, so masters are
+//! told apart by their epoch, which grows with each failover.
+
+use std::time::Duration;
+
+use redis::Value;
+
+use crate::backend::redis::client::reply::{field, pairs, text};
+use crate::backend::redis::master::view::{Standing, WORD_LASTS};
+use crate::background::clock::BootInstant;
+
+/// How long the objection of a sentinel lasts once it has stopped answering.
+const OBJECTION_LASTS: Duration = Duration::from_secs(10);
+
+/// A host and a port.
+pub(super) type Address = (String, u16);
+
+/// What is known of one sentinel.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Heard {
+    pub(super) is_listed: bool,
+    /// When the last query began that has ended, with or without an answer.
+    pub(super) asked_at: Option<BootInstant>,
+    /// The last answer.
+    pub(super) report: Option<Report>,
+}
+
+impl Heard {
+    /// Returns the last answer, unless the sentinel has failed to answer since.
+    pub(super) fn current_report(&self) -> Option<&Report> {
+        self.report.as_ref().filter(|report| Some(report.at) >= self.asked_at)
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Report {
+    pub(super) at: BootInstant,
+    pub(super) master: Address,
+    epoch: u64,
+    pub(super) is_replacing: bool,
+    /// False if the sentinel has lost the master, and knows a replica that could take its place.
+    keeps_master: bool,
+    /// The other sentinels, and when each has last answered this one, if they are in touch.
+    pub(super) peers: Vec<(Address, Option<BootInstant>)>,
+}
+
+impl Report {
+    /// Takes the replies to GET-MASTER-ADDR-BY-NAME, SENTINEL MASTER and SENTINEL SENTINELS. If one
+    /// of the last two is an error, its part of the report is empty.
+    pub(super) fn parse(at: BootInstant, master: Address, details: Value, peers: Value) -> Self {
+        let details = Instance(pairs(details).unwrap_or_default());
+        let flags = details.text("flags").unwrap_or_default();
+        let peer = |fields| {
+            let peer = Instance(pairs(fields)?);
+            Some((peer.address()?, peer.silence().map(|silence| at.minus(silence))))
+        };
+        let peers = peers.into_sequence().unwrap_or_default();
+        Self {
+            at,
+            epoch: details.number("config-epoch"),
+            // Once the replica is promoted, `master` and the epoch are its own, but the flag stays.
+            is_replacing: flags.contains("failover_in_progress") && details.address().as_ref() == Some(&master),
+            keeps_master: details.silence().is_some() || details.number("num-slaves") == 0,
+            peers: peers.into_iter().filter_map(peer).collect(),
+            master,
+        }
+    }
+}
+
+/// The fields with which a sentinel describes a server.
+struct Instance(Vec<Value>);
+
+impl Instance {
+    fn text(&self, name: &str) -> Option<String> {
+        text(field(&self.0, name)?)
+    }
+
+    fn number(&self, name: &str) -> u64 {
+        self.text(name).and_then(|number| number.parse().ok()).unwrap_or(0)
+    }
+
+    /// A sentinel whose address another one has taken has the port 0.
+    fn address(&self) -> Option<Address> {
+        let port = u16::try_from(self.number("port")).ok().filter(|port| *port != 0)?;
+        Some((self.text("ip")?, port))
+    }
+
+    /// Returns how long ago the server has answered, or `None` if it is out of touch.
+    fn silence(&self) -> Option<Duration> {
+        let flags = self.text("flags").unwrap_or_default();
+        let silence = Duration::from_millis(self.number("last-ok-ping-reply"));
+        let is_in_touch = !flags.contains("down") && !flags.contains("disconnected") && silence < WORD_LASTS;
+        is_in_touch.then_some(silence)
+    }
+}
+
+/// Judges the server at `master`, by what is known of each sentinel.
+pub(super) fn standing(master: &Address, sentinels: &[(&Address, &Heard)]) -> Standing {
+    let reports = || {
+        sentinels
+            .iter()
+            .filter_map(|(_, heard)| Some((heard.report.as_ref()?, *heard)))
+    };
+    let own_epoch = reports()
+        .filter(|(it, _)| it.master == *master)
+        .map(|(it, _)| it.epoch)
+        .max();
+    let names_master = |report: &Report| report.master == *master || Some(report.epoch) == own_epoch;
+    let objects = |(report, heard): (&Report, &Heard)| {
+        let is_recent = Some(report.at.plus(OBJECTION_LASTS)) > heard.asked_at;
+        is_recent && (Some(report.epoch) > own_epoch || (report.is_replacing && names_master(report)))
+    };
+    let word_of = |heard: &Heard| {
+        let report = heard.current_report()?;
+        (names_master(report) && report.keeps_master).then_some(report.at)
+    };
+    let word_at = |address: &Address| word_of(sentinels.iter().find(|(it, _)| *it == address)?.1);
+
+    // A listed address may be an alias of a peer, so each list is counted by itself.
+    let listed = sentinels.iter().filter(|(_, heard)| heard.is_listed);
+    let mut lists = vec![Vec::from_iter(listed.map(|(_, heard)| word_of(heard)))];
+    for (report, heard) in reports().filter(|(_, heard)| word_of(heard).is_some()) {
+        let peers = report
+            .peers
+            .iter()
+            .map(|(address, in_touch)| word_at(address).max(*in_touch));
+        lists.push(peers.chain([word_of(heard)]).collect());
+    }
+    let half = lists.iter().map(Vec::len).max().unwrap_or(0).div_ceil(2);
+    let time_of_half = |mut words: Vec<Option<BootInstant>>| {
+        words.sort_unstable();
+        *words.get(words.len().checked_sub(half)?)?
+    };
+    let asked_at = sentinels.iter().map(|(_, heard)| heard.asked_at).min().flatten();
+    Standing {
+        is_disputed: asked_at.is_none() || reports().any(objects),
+        asked_at,
+        vouched_at: lists.into_iter().filter_map(time_of_half).max(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

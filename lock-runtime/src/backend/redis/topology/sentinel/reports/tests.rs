@@ -1,0 +1,87 @@
+//! Tables of what three sentinels may report.
+
+use super::*;
+
+fn at(seconds: u64) -> BootInstant {
+    BootInstant::from_nanos(0).plus(Duration::from_secs(seconds))
+}
+
+fn address(host: &str) -> Address {
+    (host.to_owned(), 1)
+}
+
+/// Judges the master `old` at 100 s. Each of the sentinels `a`, `b` and `c` is described by words:
+/// its master, its epoch, and any of `replacing`, `cut-off` (from the master), `alone`, `silent`
+/// (for 5 s) and `gone` (for 20 s). Or it is `unasked`, or has `never` answered.
+fn judge(described: [&str; 3]) -> Standing {
+    let hosts = ["a", "b", "c"].map(address);
+    let heard = |index: usize| {
+        let words: Vec<_> = described[index].split(' ').collect();
+        let has = |word| words.contains(&word);
+        let answered = 100 - 5 * u64::from(has("silent")) - 20 * u64::from(has("gone"));
+        let in_touch = (!has("alone")).then(|| at(answered - 1));
+        let peers = hosts.iter().filter(|host| **host != hosts[index]);
+        Heard {
+            is_listed: index == 0,
+            asked_at: (!has("unasked")).then(|| at(100)),
+            report: words.get(1).map(|epoch| Report {
+                at: at(answered),
+                master: address(words[0]),
+                epoch: epoch.parse().unwrap(),
+                is_replacing: has("replacing"),
+                keeps_master: !has("cut-off"),
+                peers: peers.map(|peer| (peer.clone(), in_touch)).collect(),
+            }),
+        }
+    };
+    let heard = [0, 1, 2].map(heard);
+    standing(&address("old"), &Vec::from_iter(hosts.iter().zip(&heard)))
+}
+
+#[test]
+#[rustfmt::skip]
+fn one_sentinel_is_enough_to_dispute_master() {
+    for (sentinels, is_disputed) in [
+        (["old 1", "old 1", "old 1"],                  false),
+        (["old 1", "old 1", "unasked"],                true),
+        (["never", "never", "never"],                  false),
+        (["old 1", "old 1", "old 1 replacing"],        true),
+        (["old 1", "old 1", "old 1 replacing silent"], true),
+        (["old 1", "old 1", "old 1 replacing gone"],   false),
+        (["old 1", "old 1", "new 2"],                  true),
+        (["new 2", "new 2", "new 2"],                  true),
+        (["old 1", "old 1", "alias 1"],                false),
+        (["old 1", "old 1", "alias 1 replacing"],      true),
+        (["old 1 gone", "alias 1", "alias 1"],         false),
+        (["old 1", "old 0", "older 0 replacing"],      false),
+    ] {
+        assert_eq!(judge(sentinels).is_disputed, is_disputed, "{sentinels:?}");
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn half_of_sentinels_must_vouch_for_master() {
+    for (sentinels, vouched_at) in [
+        (["old 1", "old 1", "old 1"],                       Some(100)),
+        (["old 1 alone", "alias 1 alone", "never"],         Some(100)),
+        (["old 1", "never", "never"],                       Some(99)),
+        (["old 1 alone", "never", "never"],                 None),
+        (["old 1 silent", "old 1 silent", "old 1 silent"],  None),
+        (["old 1 cut-off", "old 1 cut-off", "never"],       None),
+        (["never", "never", "never"],                       None),
+    ] {
+        assert_eq!(judge(sentinels).vouched_at, vouched_at.map(at), "{sentinels:?}");
+    }
+}
+
+#[test]
+fn sentinel_that_has_promoted_replica_does_not_replace_it() {
+    let details = || {
+        let fields = "ip old port 1 flags master,failover_in_progress config-epoch 2".split(' ');
+        Value::Array(fields.map(|word| Value::BulkString(word.into())).collect())
+    };
+    let parse = |master| Report::parse(at(0), address(master), details(), Value::Nil);
+    assert!(parse("old").is_replacing);
+    assert!(!parse("new").is_replacing);
+}
