@@ -20,8 +20,8 @@ pub(super) enum Afterwards {
     KeepLock,
 }
 
-/// Caches the result. Gives up once the server has answered no transfer for one ttl, or two
-/// for a large result, and then returns false.
+/// Caches the result. It waits for its turn for as long as the lease lives, and then gives up once
+/// the server has answered no transfer for one ttl, or two for a large result. Returns false then.
 pub(super) async fn store_result(
     lease: &LeaseInner,
     result: &NewResult,
@@ -63,15 +63,22 @@ async fn write_in_turn(
     background: &Arc<BackgroundRuntime>,
 ) -> BackendResult<bool> {
     let context = &lease.context;
-    let transfer = Transfer {
-        bytes: result.record.len(),
-        content: Content::Result {
-            node: context.backend.node_of(lease.claim.name()),
-        },
-        patience: lease.options.ttl,
-        since: background.clock.now(),
+    let turn = loop {
+        let transfer = Transfer {
+            bytes: result.record.len(),
+            content: Content::Result {
+                node: context.backend.node_of(lease.claim.name()),
+            },
+            patience: lease.options.ttl,
+            since: background.clock.now(),
+        };
+        match context.transfers.turn(transfer, background).await {
+            // The server renews the lease, so the results ahead wait for something else, such as a
+            // replica.
+            Err(_) if lease.deadline() > background.clock.now() && !background.is_stopped() => {}
+            turn => break turn?,
+        }
     };
-    let turn = context.transfers.turn(transfer, background).await?;
     let deadline = Deadline::after(background, turn.timeout);
     let stored = write(lease, results, result, afterwards, &deadline).await;
     turn.end(&stored);
