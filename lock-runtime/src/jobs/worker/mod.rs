@@ -368,12 +368,18 @@ impl Worker {
                 keys: Mutex::default(),
             }),
         });
-        let counts = report_counts(&context, self.settings.poll_interval, &client);
+        let poll_interval = self.settings.poll_interval;
+        let reports = async {
+            tokio::join!(
+                warn_of_refusal(&client),
+                report_counts(&context, poll_interval, &client)
+            );
+        };
         let stop = stop(Arc::clone(&context), client.clone());
         tokio::select! {
             biased;
             () = poll::run_until(self.settings, Arc::clone(&context), client.clone(), stop) => {}
-            () = counts => {}
+            () = reports => {}
         }
         Ok(context.report.lock().take().unwrap_or_default().finish())
     }
@@ -401,6 +407,20 @@ impl Worker {
             telemetry::state_missing(&Unreadable::state(path, name).reason);
         }
         Ok((functions, JobClient::new(&self.manager, None)?))
+    }
+}
+
+/// Otherwise a service would start without a word, and then fail at each new job.
+async fn warn_of_refusal(client: &JobClient) {
+    let checked = client.request(|store, timeout| store.check_durability(timeout)).await;
+    // The worker's polls report an outage.
+    if let Err(failure) = checked
+        && failure.kind.is_final()
+    {
+        tracing::warn!(
+            reason = failure.reason,
+            "the worker runs the jobs that are stored, but the server is refused for new ones"
+        );
     }
 }
 
