@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{LockGuard, LockManager, LockRequest, admin};
+use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, admin};
 use tokio::time::sleep;
 
 use super::failure::{Failure, say};
@@ -127,7 +127,7 @@ impl<'a> Acquirer<'a> {
         let mut should_warn = limit > OUTAGE_WAIT;
         loop {
             match attempt().await {
-                Err(CliError::Lock(error)) if error.is_unavailable() && self.started.elapsed() < limit => {
+                Err(CliError::Lock(error)) if is_outage(&error) && self.started.elapsed() < limit => {
                     if std::mem::take(&mut should_warn) {
                         say(format_args!("still trying: {error}"));
                     }
@@ -137,4 +137,9 @@ impl<'a> Acquirer<'a> {
             }
         }
     }
+}
+
+/// A refused server or a missing permission is unavailable too, but no retry mends it.
+fn is_outage(error: &LockError) -> bool {
+    error.is_unavailable() && error.retry_after().is_some()
 }

@@ -85,6 +85,15 @@ fn unavailable_server_is_69() {
 }
 
 #[test]
+fn refused_server_is_not_tried_again() {
+    let server = RedisServer::start_with(|config| {
+        config.set("maxmemory-policy", "allkeys-lru").set("maxmemory", "1gb");
+    });
+    let arguments = "--on-conflict retry --wait forever job -- echo";
+    assert_exit(&server.url(), arguments, 69, "maxmemory-policy noeviction");
+}
+
+#[test]
 fn loss_is_76_although_the_command_exits_with_0_on_sigterm() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
