@@ -2,11 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt as _, stream};
 use lock_runtime::jobs::JobId;
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LostReason, distributed_lock};
+use lock_tests::common::{Count, Gate};
 use lock_tests::{
     ClusterGroup, RedisServer, RedlockGroup, SOON, TIMEOUT, eventually, eventually_blocking, spawn, within,
 };
+use tokio::time::{MissedTickBehavior, interval};
 
 /// The documented limit for a call when the backend does not reply.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
@@ -37,6 +40,35 @@ async fn stored_job() -> Result<(), LockError> {
 /// Enqueues a job, which no worker runs.
 pub(crate) async fn enqueue(manager: &LockManager) -> Result<JobId, LockError> {
     manager.queue().enqueue(stored_job()).await
+}
+
+/// The state of [`gated_job`].
+#[derive(Clone, Default)]
+pub(crate) struct GatedJob {
+    pub(crate) gate: Gate,
+    pub(crate) runs: Count,
+}
+
+/// A job that ends when the test opens its gate.
+#[distributed_lock(key = "gated", on_conflict = "queue")]
+pub(crate) async fn gated_job(#[state] state: &GatedJob) -> Result<(), LockError> {
+    state.runs.add();
+    state.gate.pass().await;
+    Ok(())
+}
+
+/// Starts `call(0)`, `call(1)` and so on, one in each `period`, until `fault` has ended. Returns
+/// their outputs when all have ended.
+pub(crate) async fn calls_during<F: Future>(
+    fault: impl Future,
+    period: Duration,
+    call: impl Fn(u32) -> F,
+) -> Vec<F::Output> {
+    let mut ticks = interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let numbers = stream::poll_fn(|context| ticks.poll_tick(context).map(Some)).zip(stream::iter(0..u32::MAX));
+    let calls = numbers.take_until(fault).map(|(_, number)| call(number));
+    calls.buffer_unordered(usize::MAX).collect().await
 }
 
 /// Makes a call with `once`, whose body returns `value`.
