@@ -21,6 +21,7 @@ mod jobs;
 mod lock_modes;
 mod lost_during_acquire;
 mod operators;
+mod partition;
 mod permissions;
 mod planned_failover;
 mod polling;
