@@ -18,6 +18,7 @@ mod durability;
 mod harness;
 mod high_latency;
 mod jobs;
+mod late_replica;
 mod lock_modes;
 mod lost_during_acquire;
 mod operators;

@@ -60,6 +60,39 @@ pub(crate) fn with_version(version: &'static str) -> impl Fn(String) -> String +
     }
 }
 
+/// Lists the first replica with the offset 0, as a master does while that replica loads its data.
+pub(crate) fn with_loading_replica(reply: String) -> String {
+    rewrite_first_replica(reply, |field| match field.strip_prefix("offset=") {
+        Some(offset) => format!("offset={}", "0".repeat(offset.len())),
+        None => field.to_owned(),
+    })
+}
+
+/// Adds at least 10 s to the lag of the first replica.
+pub(crate) fn with_long_silent_replica(reply: String) -> String {
+    rewrite_first_replica(reply, |field| match field.split_once('=') {
+        Some(("lag", seconds)) => format!("lag=1{seconds}"),
+        // One byte shorter than 127.0.0.1, which makes room for the new digit.
+        Some(("ip", _)) => "ip=loopback".to_owned(),
+        _ => field.to_owned(),
+    })
+}
+
+/// Rewrites each field of the line `slave0:` in replies to `INFO`. The line must keep its length.
+fn rewrite_first_replica(reply: String, rewrite: fn(&str) -> String) -> String {
+    if !reply.contains("slave0:") {
+        return reply;
+    }
+    let rewrite_line = |line: &str| match line.strip_prefix("slave0:") {
+        Some(fields) => format!(
+            "slave0:{}",
+            fields.split(',').map(rewrite).collect::<Vec<_>>().join(",")
+        ),
+        None => line.to_owned(),
+    };
+    reply.split("\r\n").map(rewrite_line).collect::<Vec<_>>().join("\r\n")
+}
+
 /// Subtracts `seconds` from the reply to `TIME`.
 pub(crate) fn with_clock_behind(seconds: u64) -> impl Fn(String) -> String + Clone + Send + 'static {
     move |reply| {
