@@ -36,6 +36,7 @@ mod redlock_restart;
 mod replica_faults;
 mod replica_waits;
 mod replicas;
+mod replicated_changes;
 mod rewriting_proxy;
 mod secrets;
 mod sentinel;
