@@ -21,6 +21,7 @@ mod jobs;
 mod late_replica;
 mod lock_modes;
 mod lost_during_acquire;
+mod master_controls;
 mod operators;
 mod partition;
 mod permissions;
