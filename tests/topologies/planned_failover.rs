@@ -52,6 +52,11 @@ async fn after_promotion<T>(group: &Arc<SentinelGroup>, calls: impl Future<Outpu
             replica.cli(&["ACL", "SETUSER", "default", rule]);
         }
     };
+    eventually("the sentinel has each replica's reply to INFO", TIMEOUT, async || {
+        let known = sentinel.cli(&["SENTINEL", "REPLICAS", SERVICE]);
+        known.matches("master-link-status\nok").count() == replicas.len()
+    })
+    .await;
     sentinel.cli(&["SENTINEL", "SET", SERVICE, "failover-timeout", "60000"]);
     // A replica is promoted only if its last reply to INFO is at most three periods old.
     set_info_period("10000");
