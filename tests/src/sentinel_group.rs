@@ -104,6 +104,19 @@ impl SentinelGroup {
         self
     }
 
+    /// Like [`SentinelGroup::behind_proxies`], and the sentinels also name each other's proxies. So
+    /// a client finds no way around them.
+    pub fn only_behind_proxies(self) -> SentinelGroup {
+        let group = self.behind_proxies();
+        let to_sentinels = &group.proxies[..group.sentinels.len()];
+        for to_sentinel in to_sentinels {
+            for (other, to_other) in group.sentinels.iter().zip(to_sentinels) {
+                to_sentinel.rewrite_replies(&other.port().to_string(), &to_other.port().to_string());
+            }
+        }
+        group
+    }
+
     /// The proxies of [`SentinelGroup::behind_proxies`].
     pub fn proxies(&self) -> &[Proxy] {
         &self.proxies
