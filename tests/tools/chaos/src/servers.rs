@@ -21,6 +21,8 @@ pub(crate) use single::Single;
 
 /// The timeout for servers to recover from a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long lagging replicas run between two stops.
+const CATCH_UP: Duration = Duration::from_millis(20);
 
 /// Where the locks are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -71,6 +73,10 @@ pub(crate) enum Fault {
     HandOff,
     /// A slot moves to another master, key by key.
     Migrate,
+    /// The replicas of a master stall, or stay behind it.
+    Lag,
+    /// The master and the clients are cut off from all other servers, which replace the master.
+    Partition,
 }
 
 impl Fault {
@@ -184,6 +190,28 @@ fn end(server: &mut RedisServer, link: Option<&Proxy>, fault: Fault) -> Result<(
         (_, None) => {}
     }
     Ok(())
+}
+
+/// Makes half of the lengths seven times as long, so that some faults last until a manager gives up
+/// a replica. That takes up to 15 s, or 25 s on a Cluster.
+fn stretch(length: Duration, random: &mut Rng) -> Duration {
+    if random.bool() { length * 7 } else { length }
+}
+
+/// Stops the replicas for `length`, either without a break, or so that they confirm writes late.
+fn lag(replicas: &[&RedisServer], length: Duration, random: &mut Rng) {
+    let stop = if random.bool() {
+        length
+    } else {
+        Duration::from_millis(random.u64(200..2500))
+    };
+    let over = Instant::now() + length;
+    while let Some(left) = over.checked_duration_since(Instant::now()) {
+        replicas.iter().for_each(|replica| replica.pause());
+        thread::sleep(stop.min(left));
+        replicas.iter().for_each(|replica| replica.resume());
+        thread::sleep(CATCH_UP);
+    }
 }
 
 /// Runs a command that must succeed.

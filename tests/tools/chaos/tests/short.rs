@@ -79,12 +79,12 @@ fn single_server_loses_no_update() {
 
 #[test]
 fn sentinel_loses_no_update() {
-    table_of("sentinel", 75).assert_safe_despite(&["fail-over"]);
+    table_of("sentinel", 401).assert_safe_despite(&["fail-over"]);
 }
 
 #[test]
 fn cluster_loses_no_update() {
-    table_of("cluster", 125).assert_safe_despite(&["fail-over"]);
+    table_of("cluster", 3).assert_safe_despite(&["fail-over"]);
 }
 
 #[test]

@@ -7,7 +7,12 @@ use anyhow::{Context as _, Result, bail};
 use fastrand::Rng;
 use lock_tests::{ClusterGroup, Proxy, RedisServer};
 
-use super::{Fault, Servers, follows, links, role, run_command, seconds, until};
+use super::{Fault, Servers, follows, lag, links, role, run_command, seconds, stretch, until};
+
+/// The hash tag of the queue's keys.
+const QUEUE: &str = "{queue:lock:}";
+/// Redis's default for `cluster-node-timeout`, in milliseconds.
+const DEFAULT_NODE_TIMEOUT: &str = "15000";
 
 /// The nodes of a cluster.
 pub(crate) struct Cluster {
@@ -71,6 +76,52 @@ impl Cluster {
         announce(self.group.node(number), &self.links[number])
     }
 
+    fn slot_on(&self, master: usize) -> Result<u16> {
+        let mut slots = (0..lock_tests::cluster_group::SLOTS).step_by(64);
+        let slot = slots.find(|slot| self.group.master_of(*slot) == master);
+        slot.context("a master has slots")
+    }
+
+    fn replicas_of(&self, master: usize) -> Vec<&RedisServer> {
+        let id = self.group.id(master);
+        let is_replica = |node: &&RedisServer| {
+            let nodes = node.try_cli(&["CLUSTER", "NODES"]).unwrap_or_default();
+            nodes.contains(&format!("myself,slave {id}"))
+        };
+        self.group.nodes().iter().filter(is_replica).collect()
+    }
+
+    /// Leaves the master alone with the clients for `length`, and has the other nodes replace it.
+    /// The replica's link gets `link_fault`.
+    ///
+    /// No command cuts a node off the cluster's bus. So the two sides take turns: each runs while
+    /// the other is stopped, and the replica gets nothing that the master has written alone.
+    fn partition(&mut self, master: usize, link_fault: Fault, length: Duration) -> Result<()> {
+        let slot = self.slot_on(master)?;
+        let others = (0..self.links.len()).filter(|node| *node != master);
+        // With the group's short timeout, the master would refuse writes almost at once.
+        let setting = self.group.node(master).cli(&["CONFIG", "GET", "cluster-node-timeout"]);
+        let short_timeout = setting.lines().nth(1).context("a node has a timeout")?;
+        set_node_timeout(self.group.node(master), DEFAULT_NODE_TIMEOUT)?;
+
+        // The replica uses the announced port too, so its link passes the proxy.
+        self.links[master].freeze_senders_of("REPLCONF");
+        others.clone().for_each(|node| self.group.pause(node));
+        if link_fault == Fault::Cut {
+            run_command(self.group.node(master), &["CLIENT", "KILL", "TYPE", "replica"])?;
+        }
+        thread::sleep(length);
+
+        self.group.pause(master);
+        self.links[master].cut();
+        self.links[master].thaw();
+        others.for_each(|node| self.group.resume(node));
+        self.group.until_another_master_than(master, slot);
+
+        self.group.resume(master);
+        set_node_timeout(self.group.node(master), short_timeout)
+    }
+
     fn migrate(&self, length: Duration, random: &mut Rng) -> Result<String> {
         // Migrate a hot lock, or the lock with permits, which keeps its holders in a second key.
         let lock = if random.bool() {
@@ -106,6 +157,10 @@ fn announce(node: &RedisServer, link: &Proxy) -> Result<()> {
     run_command(node, &["CONFIG", "SET", "cluster-announce-bus-port", &bus])
 }
 
+fn set_node_timeout(node: &RedisServer, milliseconds: &str) -> Result<()> {
+    run_command(node, &["CONFIG", "SET", "cluster-node-timeout", milliseconds])
+}
+
 impl Servers for Cluster {
     fn url(&self) -> String {
         let addresses: Vec<_> = self
@@ -130,6 +185,8 @@ impl Servers for Cluster {
             Fault::Freeze,
             Fault::LoseReplies,
             Fault::Delay,
+            Fault::Lag,
+            Fault::Partition,
         ]
     }
 
@@ -145,17 +202,21 @@ impl Servers for Cluster {
             Fault::Restart,
             Fault::Pause,
             Fault::Flush,
+            Fault::Partition,
         ]
     }
 
     fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
-        let number = random.choice(self.group.masters()).context("no master")?;
+        // All jobs are on one master, and the locks are on all three.
+        let number = if matches!(fault, Fault::Lag | Fault::Partition) || random.bool() {
+            self.group.node_of(QUEUE)
+        } else {
+            random.choice(self.group.masters()).context("no master")?
+        };
         let mut what = format!("{} of node {number} ({})", fault.name(), seconds(length));
         match fault {
             Fault::FailOver => {
-                let slot = (0..lock_tests::cluster_group::SLOTS).step_by(64);
-                let slot = { slot }.find(|slot| self.group.master_of(*slot) == number);
-                let slot = slot.context("a master has slots")?;
+                let slot = self.slot_on(number)?;
                 self.group.kill(number);
                 let new = self.group.until_another_master_than(number, slot);
                 thread::sleep(length);
@@ -176,8 +237,27 @@ impl Servers for Cluster {
             }
             Fault::Pause => {
                 self.group.pause(number);
+                if random.bool() {
+                    // The clients then open their connections to a master that does not reply.
+                    self.links[number].cut();
+                }
                 thread::sleep(length);
                 self.group.resume(number);
+            }
+            Fault::Lag => {
+                let length = stretch(length, random);
+                lag(&self.replicas_of(number), length, random);
+                what = format!("lag behind node {number} ({})", seconds(length));
+            }
+            Fault::Partition => {
+                let length = stretch(length, random);
+                let link_fault = if random.bool() { Fault::Cut } else { Fault::Freeze };
+                self.partition(number, link_fault, length)?;
+                what = format!(
+                    "partition of node {number} ({}, {})",
+                    link_fault.name(),
+                    seconds(length)
+                );
             }
             Fault::Flush => run_command(self.group.node(number), &["FLUSHALL"])?,
             Fault::Fill => {
