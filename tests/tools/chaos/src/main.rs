@@ -3,6 +3,7 @@
 //! The clients update counters under locks. Meanwhile a nemesis kills, pauses, flushes, fills and
 //! disconnects the servers, and kills and pauses the clients. The counters are on a separate
 //! server, and check fencing tokens. The run fails if an update is lost, or a lock is left over.
+//! On Sentinel and Cluster it also fails if a confirmed job is lost: see [`jobs`].
 //!
 //! [`partial`], [`payments`], [`postgres`] and [`soak`] have the subcommands.
 
@@ -10,7 +11,7 @@ mod client;
 mod clients;
 
 mod flags;
-
+mod jobs;
 mod nemesis;
 mod overload;
 mod partial;

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use fastrand::Rng;
 
 use crate::clients::Clients;
+use crate::jobs::Jobs;
 use crate::record::Shared;
 use crate::servers::{Fault, Servers};
 
@@ -62,6 +63,7 @@ impl<'a> Span<'a> {
 /// Injects these faults into the servers until the time is up.
 pub(crate) fn break_servers(
     servers: &mut dyn Servers,
+    mut jobs: Option<&mut Jobs>,
     faults: &[Fault],
     span: &Span<'_>,
     mut random: Rng,
@@ -76,10 +78,16 @@ pub(crate) fn break_servers(
             random.shuffle(&mut turns);
         }
         let Some(fault) = turns.pop() else { break };
+        if let Some(jobs) = &jobs {
+            jobs.prepare_for(fault);
+        }
         let what = servers
             .inject(fault, length, &mut random)
             .with_context(|| format!("while injecting `{}`", fault.name()))?;
         record.lock().record_fault(&fault.name(), what);
+        if let Some(jobs) = &mut jobs {
+            jobs.check_after(fault)?;
+        }
         span.calm(&mut random);
     }
     Ok(())

@@ -40,6 +40,13 @@ pub(crate) struct Record {
     pauses: Vec<(u32, u64, u64)>,
     /// The holds that have ended, by key.
     holds: BTreeMap<u64, Vec<Hold>>,
+    /// The confirmed jobs that were looked for.
+    pub(crate) jobs_checked: u64,
+    pub(crate) jobs_unconfirmed: u64,
+    /// The number of confirmed jobs that were missing, by the fault before.
+    pub(crate) jobs_lost: BTreeMap<String, u64>,
+    /// The same for the faults that may lose jobs.
+    pub(crate) jobs_excused: BTreeMap<String, u64>,
     /// The number of faults of each kind.
     pub(crate) faults: BTreeMap<String, u64>,
     /// The description of the latest fault.
@@ -180,7 +187,7 @@ impl Record {
         }
     }
 
-    fn record_error(&mut self, what: String) {
+    pub(crate) fn record_error(&mut self, what: String) {
         self.error_count += 1;
         if self.errors.len() < KEPT {
             self.errors.push(what);

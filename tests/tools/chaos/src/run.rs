@@ -13,7 +13,7 @@ use lock_tests::resource::Resource;
 use crate::client::TTL;
 use crate::clients::Clients;
 use crate::flags::Plan;
-
+use crate::jobs::Jobs;
 use crate::nemesis::{self, Span};
 use crate::overload;
 use crate::record::Shared;
@@ -36,12 +36,19 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     for revision in plan.revisions.alternate().take(plan.clients.into()) {
         clients.start(revision)?;
     }
+    let mut jobs = match servers.job_losing_faults() {
+        Some(excused) => Some(Jobs::start(&servers.url(), excused, Arc::clone(&record))?),
+        None => None,
+    };
 
     let start = Instant::now();
-    inject_faults(plan, &mut *servers, &mut clients, &mut seeds, &record)?;
+    inject_faults(plan, &mut *servers, jobs.as_mut(), &mut clients, &mut seeds, &record)?;
     servers.until_healthy()?;
     if !servers.url().starts_with("redlock") {
         overload::check_progress(|| Ok(record.lock().served))?;
+    }
+    if let Some(jobs) = jobs {
+        jobs.check("the last fault")?;
     }
     clients.finish()?;
     let took = start.elapsed();
@@ -57,6 +64,7 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
             lossy_faults.filter(|name| record.faults.contains_key(name)).collect()
         },
         left_over,
+        has_jobs: servers.job_losing_faults().is_some(),
     };
     let has_passed = table::report(plan, took, &record, &findings);
     let acquired = |revision| Ok(record.acquired_by.get(&revision).copied().unwrap_or(0));
@@ -68,6 +76,7 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
 fn inject_faults(
     plan: &Plan,
     servers: &mut dyn Servers,
+    jobs: Option<&mut Jobs>,
     clients: &mut Clients,
     seeds: &mut Rng,
     record: &Shared,
@@ -88,7 +97,7 @@ fn inject_faults(
         let threads = [
             scope.spawn(|| {
                 let _stop_both = StopsBoth(&stop);
-                nemesis::break_servers(servers, &faults, &span, for_servers, record)
+                nemesis::break_servers(servers, jobs, &faults, &span, for_servers, record)
             }),
             scope.spawn(|| {
                 let _stop_both = StopsBoth(&stop);

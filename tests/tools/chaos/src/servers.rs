@@ -120,6 +120,11 @@ pub(crate) trait Servers: Send {
     /// The faults that can make the servers lose held locks. Holds may overlap only after these.
     fn lossy_faults(&self) -> &'static [Fault];
 
+    /// The faults that may lose confirmed jobs. With `None`, the run enqueues no jobs.
+    fn job_losing_faults(&self) -> Option<&'static [Fault]> {
+        None
+    }
+
     /// Injects `fault` for about `length`. Returns its description when it is over.
     fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String>;
 

@@ -18,6 +18,8 @@ pub(crate) struct Findings {
     pub(crate) lossy_faults: Vec<String>,
     /// The locks that remained one ttl after the last client had exited.
     pub(crate) left_over: Vec<String>,
+    /// Whether the run has enqueued jobs.
+    pub(crate) has_jobs: bool,
 }
 
 /// The line that is printed now and then during the run.
@@ -68,6 +70,12 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
         },
         &overlaps(holds),
     );
+    if findings.has_jobs {
+        row("jobs confirmed and checked", &record.jobs_checked);
+        row("jobs not confirmed", &record.jobs_unconfirmed);
+        row("jobs lost with an excuse", &by_name(&record.jobs_excused));
+        row("jobs lost (must be 0)", &by_name(&record.jobs_lost));
+    }
 
     let repeated = total(|counter| counter.repeated).max(holds.repeated.len() as u64);
     // `overwritten` also counts lost updates that the final value does not reveal.
@@ -93,6 +101,8 @@ pub(crate) fn report(plan: &Plan, took: Duration, record: &Record, findings: &Fi
         && (may_overlap || holds.overlaps.is_empty())
         && record.acquired > 0
         && updates > 0
+        && record.jobs_lost.is_empty()
+        && (!findings.has_jobs || record.jobs_checked > 0)
 }
 
 /// Formats the sum and its parts, as in `3: kill 1, pause 2`.

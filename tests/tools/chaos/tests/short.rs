@@ -88,6 +88,27 @@ fn cluster_loses_no_update() {
 }
 
 #[test]
+fn sentinel_partition_loses_no_job() {
+    assert_partition_loses_no_job("sentinel");
+}
+
+#[test]
+fn cluster_partition_loses_no_job() {
+    assert_partition_loses_no_job("cluster");
+}
+
+/// With this seed, the partition comes first, cuts the replica's link, and lasts several seconds.
+fn assert_partition_loses_no_job(topology: &str) {
+    let table = run(&format!(
+        "--topology {topology} --faults partition,lag --seed 688 --seconds 20 --clients 3 --tasks 6"
+    ));
+    table.assert_safe_despite(&["partition"]);
+    assert!(table.number("jobs confirmed and checked") > 50);
+    assert_eq!(table.number("jobs lost with an excuse"), 0);
+    assert_eq!(table.number("jobs lost (must be 0)"), 0);
+}
+
+#[test]
 fn redlock_loses_no_update() {
     table_of("redlock", 1872).assert_safe_despite(&["restart", "kill"]);
 }

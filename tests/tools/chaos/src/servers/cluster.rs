@@ -206,6 +206,11 @@ impl Servers for Cluster {
         ]
     }
 
+    fn job_losing_faults(&self) -> Option<&'static [Fault]> {
+        // The replica copies an empty master. A failover promotes the replica that has confirmed.
+        Some(&[Fault::Flush, Fault::Restart])
+    }
+
     fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
         // All jobs are on one master, and the locks are on all three.
         let number = if matches!(fault, Fault::Lag | Fault::Partition) || random.bool() {

@@ -173,6 +173,12 @@ impl Servers for Sentinel {
         ]
     }
 
+    fn job_losing_faults(&self) -> Option<&'static [Fault]> {
+        // The replicas copy an empty master. A job needs only one of the two replicas, and after a
+        // crash the sentinels may promote the other.
+        Some(&[Fault::Flush, Fault::Restart, Fault::FailOver])
+    }
+
     fn inject(&mut self, fault: Fault, length: Duration, random: &mut Rng) -> Result<String> {
         let number = self.group.master();
         let mut what = format!("{} of server {number} ({})", fault.name(), seconds(length));
