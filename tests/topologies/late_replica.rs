@@ -127,7 +127,7 @@ async fn call_is_not_skipped_for_unconfirmed_grant_of_another_manager() {
     assert_not_skipped_for_unconfirmed_grant(1).await;
 }
 
-#[distributed_lock(key = "invoice:<number>", once = "1h", fingerprint = (), ttl = "10s", manager = locks)]
+#[distributed_lock(key = "invoice:<number>", once = "1h", fingerprint = (), ttl = "5s", manager = locks)]
 async fn invoice(locks: &LockManager, number: usize, body: impl Future<Output = ()>) -> Result<String, LockError> {
     body.await;
     Ok("x".repeat(10_000))

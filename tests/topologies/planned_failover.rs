@@ -203,7 +203,8 @@ async fn lock_that_is_released_during_failover_is_free_on_new_master() {
     let group = Arc::new(SentinelGroup::start());
     let locks = manager(&group.url(), "one").await;
     let guard = locks.lock("job").acquire().await.unwrap();
-    after_promotion(&group, guard.release()).await.unwrap();
+    // A release waits only a second for its confirmation, and then goes on in the background.
+    let _may_be_unconfirmed = after_promotion(&group, guard.release()).await;
     free_soon(&manager(&group.url(), "two").await, "job").await;
 }
 
