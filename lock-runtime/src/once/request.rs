@@ -60,8 +60,8 @@ impl LockRequest {
     /// lease expires meanwhile, and never replaces another result. If it fails, a warning is
     /// logged, and the next call runs its body again.
     ///
-    /// Requires the feature `once`. Not supported with Redlock. Redis needs `--appendonly yes` or a
-    /// replica: see [`check_durability`](crate::LockManagerBuilder::check_durability).
+    /// Requires the feature `once`. Not supported with Redlock. Redis needs `--appendonly yes`:
+    /// see [`check_durability`](crate::LockManagerBuilder::check_durability).
     ///
     /// ```
     /// # async fn close_books() -> Result<u64, std::io::Error> { Ok(1) }
