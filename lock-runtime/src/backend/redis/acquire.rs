@@ -45,7 +45,6 @@ impl RedisBackend {
                     value,
                     ttl_ms: millis(request.ttl),
                     stream: &stream,
-                    has_pttl: !link.connection().is_busy(post.now),
                 };
                 link.post(set, terms, None, granted_by_set, post);
             });
@@ -127,9 +126,8 @@ impl RedisBackend {
             (Some(Ok(Value::BulkString(holder))), Some(Ok(Value::Int(pttl)))) if !is_shared(&holder) => {
                 return Ok(Acquired::refused(reply::stored_lock(&holder, pttl)));
             }
-            // Report no holder, because a shared lock's value may name one that has left, and a
-            // busy connection asks for no PTTL. The call is going to wait, and its next request
-            // returns the real holder.
+            // Report no holder, because a shared lock's value may name one that has left. The call
+            // is going to wait, and its next request returns the real holder.
             (Some(Ok(Value::BulkString(_))), _) if has_time => return Ok(Acquired::refused(StoredLock::unknown(None))),
             // A refusal, or a result that is too long. The request that fetches it is confirmed.
             (Some(Ok(reply)), _) if !is_set => {

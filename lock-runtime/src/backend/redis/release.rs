@@ -24,9 +24,6 @@ use crate::backend::{
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 
-/// A reply of `release_batch.lua`.
-pub(super) const SHORTENED: i64 = -2;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wake {
     Waiters,
@@ -50,7 +47,7 @@ impl Server for RedisBackend {
             Some(posted) => Some(*posted),
             None if joins_batch(claim, &release) => self.link(claim.name(), &deadline).await?.map(|link| {
                 let send = |part: Operation<'_>| link.send(part, release.written.clone(), &deadline);
-                self.with_batch_part(claim, HelperKeys::Named, send)
+                self.with_batch_part(claim, send)
             }),
             None => None,
         };
@@ -64,11 +61,6 @@ impl Server for RedisBackend {
                 .await?;
             match connection.check_each(replies).next() {
                 Some(Ok(reply @ Value::Int(0..))) => return reply::released(&reply),
-                // The lock was held to the end, even if it expires before the repeat.
-                Some(Ok(Value::Int(SHORTENED))) => {
-                    Box::pin(self.release_alone(claim, release, &deadline)).await?;
-                    return Ok(Released::Done);
-                }
                 // The server may have run the script, and a repeat would then report a lost lock.
                 Some(Err(CommandError::Other(failure)))
                     if failure.applied == Applied::Unknown && !joins_batch(claim, &release) =>
@@ -95,14 +87,6 @@ impl Server for RedisBackend {
     }
 }
 
-/// Whether a release names the keys that only a lock with waiters needs. If it does not, and finds
-/// waiters, it only shortens the ttl, and is repeated alone.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum HelperKeys {
-    Named,
-    LeftOut,
-}
-
 /// The batch only deletes a lock without the waiters flag. But a claim that has waited may have
 /// waiters behind it that have set no flag.
 fn joins_batch(claim: &Claim, release: &Release) -> bool {
@@ -119,14 +103,9 @@ impl RedisBackend {
         };
         let is_in_batch = joins_batch(claim, &release);
         let written = self.written(release.written);
-        let helper_keys = if link.connection().is_busy(post.now) {
-            HelperKeys::LeftOut
-        } else {
-            HelperKeys::Named
-        };
         let send = |operation: Operation<'_>| link.post(operation, Terms::PLAIN, written, released, post);
         if is_in_batch {
-            self.with_batch_part(claim, helper_keys, send);
+            self.with_batch_part(claim, send);
         } else {
             let script = self.release_with_queue(claim.name(), claim.value.text(), release.after);
             send(Operation::Commands(&link.command_for(script)));
@@ -180,7 +159,7 @@ impl RedisBackend {
     }
 
     /// Calls `send` with the claim's part of the script call that concurrent releases share.
-    fn with_batch_part<T>(&self, claim: &Claim, helper_keys: HelperKeys, send: impl FnOnce(Operation<'_>) -> T) -> T {
+    fn with_batch_part<T>(&self, claim: &Claim, send: impl FnOnce(Operation<'_>) -> T) -> T {
         let send = |keys: &[&[&str]]| {
             claim.value.with_parts(|argument| {
                 send(Operation::Merged {
@@ -192,9 +171,6 @@ impl RedisBackend {
             })
         };
         let name = claim.name();
-        if helper_keys == HelperKeys::LeftOut {
-            return send(&[&[name]]);
-        }
         self.names()
             .with_waiters_and_holders(name, |waiters, holders| match self.next_gap(name) {
                 Some(next_gap) => send(&[&[name], waiters, holders, &[&next_gap]]),

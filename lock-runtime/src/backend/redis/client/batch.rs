@@ -18,18 +18,17 @@ pub(super) const MAX_OPERATIONS: usize = 32;
 #[derive(Clone, Copy)]
 pub(crate) enum Operation<'a> {
     /// Runs `SET key value NX GET PX ttl_ms`. Returns its reply, a
-    /// [fencing token](reply::id_to_number) from `stream`, and perhaps the lock's PTTL.
+    /// [fencing token](reply::id_to_number) from `stream`, and the lock's PTTL.
     SetNx {
         key: &'a str,
         /// In parts.
         value: &'a [&'a str],
         ttl_ms: u64,
         stream: &'a Arc<str>,
-        has_pttl: bool,
     },
     /// One part of a script call. The script gets the `keys` of all parts, `last_key`, and the
     /// `argument` of all parts. It returns an array with a reply for each part, or one for all.
-    /// All parts on a connection must have the same script.
+    /// All parts on a connection must have the same script, and as many keys.
     Merged {
         script: &'static LuaScript,
         /// Each in parts.
@@ -90,7 +89,7 @@ pub(super) struct Batch {
 /// Where an operation's replies are. The indices do not count the merged call.
 #[derive(Clone, Copy)]
 pub(super) enum Place {
-    SetNx { set: usize, stream: usize, has_pttl: bool },
+    SetNx { set: usize, stream: usize },
     Merged { part: usize },
     Commands { first: usize, count: usize },
 }
@@ -102,11 +101,7 @@ impl Batch {
             // The SETs of one batch share a fencing token, so they must be for different keys.
             Operation::SetNx { key, .. } => !self.set_keys.contains(&hash(key)),
             // In a cluster, the same last key means the same hash slot.
-            Operation::Merged { last_key, keys, .. } => {
-                self.merged.as_ref().is_none_or(|(_, own)| own == last_key)
-                    // The script divides the keys evenly.
-                    && self.merged_keys.count == self.merged_arguments.count * keys.len()
-            }
+            Operation::Merged { last_key, .. } => self.merged.as_ref().is_none_or(|(_, own)| own == last_key),
             Operation::Commands(_) => true,
         }
     }
@@ -122,7 +117,6 @@ impl Batch {
                 value,
                 ttl_ms,
                 stream,
-                has_pttl,
             } => {
                 let out = &mut self.commands.bytes;
                 out.extend_from_slice(b"*7\r\n$3\r\nSET\r\n");
@@ -131,9 +125,7 @@ impl Batch {
                 out.extend_from_slice(b"$2\r\nNX\r\n$3\r\nGET\r\n$2\r\nPX\r\n");
                 word(out, &[itoa::Buffer::new().format(ttl_ms)]);
                 self.commands.count += 1;
-                if has_pttl {
-                    self.commands.command(&["PTTL", key]);
-                }
+                self.commands.command(&["PTTL", key]);
                 self.set_keys.push(hash(key));
                 let index = match self.streams.iter().position(|other| other == stream) {
                     Some(index) => index,
@@ -145,7 +137,6 @@ impl Batch {
                 Place::SetNx {
                     set: first,
                     stream: index,
-                    has_pttl,
                 }
             }
             Operation::Merged {
@@ -233,9 +224,9 @@ impl PendingReplies {
         move |place| {
             let mut take = |index: usize| replies.get_mut(index).map(std::mem::take);
             match place {
-                Place::SetNx { set, stream, has_pttl } => {
+                Place::SetNx { set, stream } => {
                     let set_reply = take(set);
-                    let pttl = if has_pttl { take(set + 1) } else { None };
+                    let pttl = take(set + 1);
                     let fence = replies.get(self.first_id + stream).cloned();
                     Replies {
                         inline: [set_reply, fence, pttl],

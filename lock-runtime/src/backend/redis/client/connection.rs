@@ -163,11 +163,6 @@ impl Connection {
         SentAt { time, progress }
     }
 
-    /// Returns true if CPU time matters more than a second round trip after a conflict.
-    pub(crate) fn is_busy(&self, now: BootInstant) -> bool {
-        self.state.multiplexer.is_busy(now)
-    }
-
     /// Returns true if requests queue up beside the manager's transfers, to whichever server.
     pub(crate) fn is_congested(&self, runtime: &BackgroundRuntime) -> bool {
         self.state.latency.get() > MAX_ROUND_TRIP && is_large(runtime.transfer_watch.bytes_in_flight())

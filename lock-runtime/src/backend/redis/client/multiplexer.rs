@@ -55,8 +55,6 @@ struct Shared {
     /// True if the driver has something to write.
     has_work: AtomicBool,
     is_closing: AtomicBool,
-    /// A copy of [`Pacer::busy_until`] in nanoseconds, which needs no mutex.
-    busy_until: AtomicU64,
     /// Makes the driver look for overdue posts.
     first_post: Notify,
     /// True once `queue` has an error.
@@ -115,7 +113,6 @@ impl Multiplexer {
             process: Process::current(),
             has_work: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
-            busy_until: AtomicU64::new(0),
             first_post: Notify::new(),
             is_broken: AtomicBool::new(false),
             breaks: OnceLock::new(),
@@ -136,10 +133,6 @@ impl Multiplexer {
 
     pub(super) fn is_broken(&self) -> bool {
         self.0.shared.is_broken.load(Ordering::Acquire)
-    }
-
-    pub(super) fn is_busy(&self, now: BootInstant) -> bool {
-        self.0.shared.is_busy(now)
     }
 
     /// Increments `epoch` if the connection breaks, even while it is idle.
@@ -318,8 +311,6 @@ impl Shared {
         let now = posted.posted_at();
         self.push(queue, operation, Recipient::Posted(Some(posted)), written);
         let write = queue.pacer.post(now);
-        self.busy_until
-            .store(queue.pacer.busy_until().as_nanos(), Ordering::Relaxed);
         let was_watched = std::mem::replace(&mut queue.is_watched, true);
         drop(guard);
         if !was_watched {
@@ -329,7 +320,7 @@ impl Shared {
     }
 
     fn is_busy(&self, now: BootInstant) -> bool {
-        now.as_nanos() < self.busy_until.load(Ordering::Relaxed)
+        self.queue.lock().as_ref().is_ok_and(|queue| queue.pacer.is_busy(now))
     }
 
     /// Leaves the overdue posts to tasks, and writes those that wait for a reply in vain. Returns

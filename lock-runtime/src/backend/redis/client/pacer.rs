@@ -52,12 +52,9 @@ impl Pacer {
         self.unwritten > 0
     }
 
-    /// Returns until when CPU time matters more than a further round trip.
-    pub(super) fn busy_until(&self) -> BootInstant {
-        match self.busy_until {
-            Some(until) if self.is_near => until,
-            _ => BootInstant::from_nanos(0),
-        }
+    /// Returns true while requests gather.
+    pub(super) fn is_busy(&self, now: BootInstant) -> bool {
+        self.is_near && Some(now) < self.busy_until
     }
 
     /// Counts an operation that waits for no other.
@@ -76,7 +73,7 @@ impl Pacer {
         if self.in_flight() > QUIET_OPERATIONS {
             self.busy_until = Some(now.plus(BUSY_FOR));
         }
-        if now >= self.busy_until() {
+        if !self.is_busy(now) {
             self.peak = 0;
             return alone;
         }

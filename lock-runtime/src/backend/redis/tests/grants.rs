@@ -4,9 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::*;
-use crate::backend::redis::master::script_call::words;
-use crate::backend::redis::release::SHORTENED;
-use crate::backend::redis::scripts::RELEASE_BATCH;
 
 #[tokio::test]
 async fn grant_survives_drop_of_waiting_future() {
@@ -70,26 +67,4 @@ async fn contending_processes_never_overlap_or_miss_grant() {
     futures_util::future::join_all(tasks).await;
     assert_eq!(crate::backend::redis::tests::holder(&server), None);
     assert!(queue_keys(&server).is_empty());
-}
-
-/// Its process may be killed before the second request.
-#[tokio::test]
-async fn release_without_keys_of_waiters_shortens_only_its_own_lock() {
-    let server = Server::start();
-    let holder = Process::new(&server).await;
-    let next = Process::new(&server).await;
-    holder.acquire().await;
-    next.join_queue().await;
-    let release = |process: &Process| {
-        let call = RELEASE_BATCH.keys(2).arg((NAME, "fences", process.claim.value.text()));
-        let command = call.with_source();
-        let words = Vec::from_iter(words(&command).map(|word| str::from_utf8(word).unwrap()));
-        let reply: Vec<i64> = server.run(&words);
-        (reply, server.run::<i64>(&["PTTL", NAME]) > 1_000)
-    };
-    assert_eq!(release(&next), (vec![-1], true));
-    assert_eq!(release(&holder), (vec![SHORTENED], false));
-    holder.release().await;
-    next.acquire().await;
-    assert!(next.holds(&server));
 }

@@ -1,7 +1,7 @@
 -- Releases exclusive locks that probably have no waiters.
 --
 -- KEYS: for each lock, the lock, its wait queue, its holder set, and perhaps the time of its next
--- gap; or only the lock. Then the fencing token stream. ARGV: the value of each lock.
+-- gap. Then the fencing token stream. ARGV: the value of each lock.
 local keys_per_lock = (#KEYS - 1) / #ARGV
 local deleted = {}
 local remaining = {}
