@@ -78,6 +78,12 @@ pub(crate) fn check(top: Args, lower: Vec<Args>, item: Option<&Item>, errors: &m
             check_below(args, &all[..position], errors);
         }
     }
+    if let Some(item) = item {
+        queue_check::check_state_without_queue(&all, item, errors);
+        if all.iter().any(|args| args.has("once")) {
+            check::commit::require_result(item, errors);
+        }
+    }
     let once_without_fingerprint = all
         .iter()
         .filter(|args| !args.has("fingerprint"))

@@ -382,7 +382,7 @@ async fn empty_placeholder_is_refused_unless_key_is_expression() {
         Ok(())
     }
     #[distributed_lock(key = "customer:<customer>", manager = locks)]
-    #[distributed_lock(key = "refund:<id>", once = "24h", manager = locks)]
+    #[distributed_lock(key = "refund:<id>", once = "24h", fingerprint = customer, manager = locks)]
     async fn refund(locks: &LockManager, customer: &str, id: &str) -> Result<(), LockError> {
         Ok(())
     }

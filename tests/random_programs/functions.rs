@@ -48,7 +48,7 @@ functions! {
     continues: own(key = "<call.a>", on_conflict = "retry", max_hold = "1s", on_lost = "continue");
     optional: own(key = "<call.a>", on_conflict = "retry", on_unavailable = "run");
     optional_skips: own(key = "<call.a>", on_conflict = "skip", on_unavailable = "run");
-    cached: own(key = "cached:<call.a>", on_conflict = "retry", once = "1day");
+    cached: own(key = "cached:<call.a>", on_conflict = "retry", once = "1day", fingerprint = ());
     undone: own(key = "<call.a>", on_conflict = "retry", max_hold = "1s", compensate = undo(replica, call.id));
     reenters_undone: own(key = "<call.a>", on_conflict = "retry", reentrant, compensate = undo(replica, call.id));
 
@@ -90,11 +90,11 @@ functions! {
         own(key = "<call.a>", on_conflict = "retry", on_lost = "continue", max_hold = "1s")
         own(key = "<call.b>", on_conflict = "retry", on_lost = "continue");
     stack_cached_top:
-        own(key = "top:<call.a>", on_conflict = "retry", once = "1day")
+        own(key = "top:<call.a>", on_conflict = "retry", once = "1day", fingerprint = ())
         own(key = "<call.b>", on_conflict = "retry", max_hold = "2s");
     stack_cached_bottom:
         own(key = "<call.a>", on_conflict = "retry", max_hold = "2s")
-        own(key = "bottom:<call.b>", on_conflict = "retry", once = "1day");
+        own(key = "bottom:<call.b>", on_conflict = "retry", once = "1day", fingerprint = ());
     stack_undone:
         own(key = "<call.a>", on_conflict = "retry", max_hold = "2s", compensate = undo(replica, call.id))
         own(key = "<call.b>", on_conflict = "retry", max_hold = "1s");

@@ -3,20 +3,26 @@
 use crate::error::Errors;
 use crate::item::Item;
 use crate::params::Param;
-use crate::plan::{Key, Plan};
+use crate::plan::{Key, KeyPart, Plan};
 use crate::syntax::plain;
+use crate::template::{self, Part};
 use crate::used_variables;
 use proc_macro2::Span;
-use quote::ToTokens;
+use quote::{ToTokens, quote};
+use syn::punctuated::Punctuated;
+use syn::{Expr, LitStr, Macro, Token, UnOp};
 
 /// Stands for a parameter that binds no variable.
 const WILDCARD: &str = "_";
 
-/// Reports the parameters that no key and no manager of the function names. `once` is the span of
+/// Reports the parameters that neither the key of `once` nor a manager names. `once` is the span of
 /// that option, in an attribute without `fingerprint`.
 pub(crate) fn require(once: Span, top: &Plan, item: &Item, errors: &mut Errors) {
     let named = named_variables(top);
-    let inputs = item.params.iter().filter(|param| !param.is_receiver());
+    let inputs = item
+        .params
+        .iter()
+        .filter(|param| !param.is_receiver() && param.queue_attrs.state.is_empty());
     let unnamed: Vec<String> = inputs
         .flat_map(names)
         .filter(|name| name == WILDCARD || !named.iter().any(|it| it == name.trim_start_matches("r#")))
@@ -32,27 +38,91 @@ pub(crate) fn require(once: Span, top: &Plan, item: &Item, errors: &mut Errors) 
     let cure = match &usable[..] {
         [] => "give the parameter a name and write that in `fingerprint`".to_owned(),
         [name] => format!("write `fingerprint = {name}`"),
-        names => format!(
-            "write `fingerprint = ({})`, without those that are no part of the request",
-            names.join(", ")
-        ),
+        names => format!("write `fingerprint = ({})`", names.join(", ")),
     };
     let list = unnamed.join("`, `");
     errors.at(
         once,
         format!(
-            "`once` needs a `fingerprint`, because the key does not name `{list}`, so a different request could get \
-             the first one's result: {cure}; or write `fingerprint = ()` if the key alone identifies the request"
+            "`once` needs a `fingerprint`, because its key does not name `{list}` as a whole, so a different request \
+             could get the first one's result: put `#[state]` before a parameter that is no part of the request, such \
+             as a pool; otherwise {cure}, or `fingerprint = ()` if the key alone identifies the request"
         ),
     );
 }
 
-/// Returns the variables in the options `key`, `keys` and `manager` of all attributes.
+/// Returns the variables that the key of `once` has as a whole, and those in any `manager`. The key
+/// of another attribute is no part of the result's name.
 fn named_variables(top: &Plan) -> Vec<String> {
-    let keys = top.stack().flat_map(|plan| &plan.keys).map(Key::values);
+    let keys = top
+        .stack()
+        .filter(|plan| plan.once.is_some())
+        .flat_map(|plan| &plan.keys);
     let managers = top.stack().map(|plan| plan.manager.to_token_stream());
-    let variables = keys.chain(managers).flat_map(used_variables::find);
-    variables.map(|name| plain(&name)).collect()
+    let in_managers = managers.flat_map(used_variables::find).map(|name| plain(&name));
+    keys.flat_map(whole_in_key).chain(in_managers).collect()
+}
+
+fn whole_in_key(key: &Key) -> Vec<String> {
+    let value = |part: &KeyPart| match part {
+        KeyPart::Value(value) => syn::parse2(value.clone()).ok(),
+        KeyPart::Literal(_) => None,
+    };
+    match key {
+        Key::Template(_, parts) => parts
+            .iter()
+            .filter_map(value)
+            .flat_map(|value| whole_in(&value))
+            .collect(),
+        Key::Expression(expr) | Key::List(expr) => whole_in(expr),
+    }
+}
+
+/// Returns the variables whose whole value is in that of `expr`. A field, a method or a function
+/// may leave out the part in which two requests differ.
+fn whole_in(expr: &Expr) -> Vec<String> {
+    match expr {
+        Expr::Path(path) => Vec::from_iter(path.path.get_ident().map(plain)),
+        Expr::Group(inner) => whole_in(&inner.expr),
+        Expr::Paren(inner) => whole_in(&inner.expr),
+        Expr::Reference(inner) => whole_in(&inner.expr),
+        Expr::Unary(inner) if matches!(inner.op, UnOp::Deref(_)) => whole_in(&inner.expr),
+        // A named argument of `format!`.
+        Expr::Assign(argument) => whole_in(&argument.right),
+        Expr::Macro(call) => whole_in_macro(&call.mac).unwrap_or_default(),
+        _ => Vec::new(),
+    }
+}
+
+fn whole_in_macro(call: &Macro) -> Option<Vec<String>> {
+    let arguments = call
+        .parse_body_with(Punctuated::<Expr, Token![,]>::parse_terminated)
+        .ok()?;
+    let text: LitStr = syn::parse2(arguments.first()?.to_token_stream()).ok()?;
+    let name = &call.path.segments.last()?.ident;
+    if name == "key" {
+        let whole = |part| match part {
+            Part::Placeholder(placeholder) if placeholder.accesses.is_empty() => Some(placeholder.root),
+            _ => None,
+        };
+        return Some(
+            template::parse(&text.value())
+                .ok()?
+                .into_iter()
+                .filter_map(whole)
+                .collect(),
+        );
+    }
+    if name != "format" {
+        return None;
+    }
+    let is_argument = |name: &String| {
+        let is_named = |argument: &Expr| matches!(argument, Expr::Assign(it) if whole_in(&it.left).contains(name));
+        arguments.iter().any(is_named)
+    };
+    let in_text = used_variables::find(quote!(format!(#text)));
+    let captured = in_text.iter().map(plain).filter(|name| !is_argument(name));
+    Some(captured.chain(arguments.iter().flat_map(whole_in)).collect())
 }
 
 /// Returns a parameter's variables as the user wrote them.
@@ -82,7 +152,7 @@ mod tests {
     fn listed(expansion: &str) -> Option<&str> {
         let (_, message) = expansion.split_once("compile_error")?;
         let (_, rest) = message.split_once("does not name ").expect("there is no other error");
-        rest.split(", so ").next()
+        rest.split(" as a whole").next()
     }
 
     #[test]
@@ -90,7 +160,25 @@ mod tests {
         let cases = [
             (quote!(key = "k"), quote!(), None),
             (quote!(key = "k"), quote!(&self), None),
-            (quote!(key = "k:<id.0>/<type>"), quote!(id: Id, r#type: u8), None),
+            (quote!(key = "k:<id>/<type>"), quote!(id: Id, r#type: u8), None),
+            (quote!(key = &*id), quote!(id: String), None),
+            (quote!(key = "k"), quote!(#[state] pool: &Pool), None),
+            (
+                quote!(key = "k"),
+                quote!(#[state] pool: &Pool, cents: u8),
+                Some("`cents`"),
+            ),
+            (quote!(key = "k:<id.0>"), quote!(id: Id), Some("`id`")),
+            (quote!(key = key!("k:<pay.id>")), quote!(pay: Pay), Some("`pay`")),
+            (quote!(key = pay.key()), quote!(pay: Pay), Some("`pay`")),
+            (quote!(key = key_of(&pay)), quote!(pay: Pay), Some("`pay`")),
+            (quote!(key = format!("k:{}", pay.id)), quote!(pay: Pay), Some("`pay`")),
+            (
+                quote!(key = format!("k:{pay}", pay = pay.id)),
+                quote!(pay: Pay),
+                Some("`pay`"),
+            ),
+            (quote!(key = format!("k:{n}", n = id)), quote!(id: u8), None),
             (
                 quote!(key = key!("k:<id>"), manager = app.locks),
                 quote!(id: u8, app: &App),
@@ -103,7 +191,11 @@ mod tests {
             (quote!(key = "k:<identity>"), quote!(identity: u8, id: u8), Some("`id`")),
             (quote!(key = "id:<<id>>"), quote!(id: u8), Some("`id`")),
             (quote!(key = format!("k:{{id}}")), quote!(id: u8), Some("`id`")),
-            (quote!(key = order.id), quote!(order: Order, id: u8), Some("`id`")),
+            (
+                quote!(key = order.id),
+                quote!(order: Order, id: u8),
+                Some("`order`, `id`"),
+            ),
             (
                 quote!(key = "k", ttl = ttl, compensate = undo(id)),
                 quote!(ttl: T, id: u8),
@@ -123,11 +215,11 @@ mod tests {
     }
 
     #[test]
-    fn each_attribute_of_a_stack_can_name_a_parameter() {
+    fn another_attribute_names_a_parameter_only_as_its_manager() {
         let lower = quote!(#[distributed_lock(keys = accounts, manager = locks)]);
         let params = quote!(id: u8, accounts: Vec<Key>, locks: &LockManager, cents: u8);
         let expansion = expansion(quote!(key = "k:<id>"), lower, params);
-        assert_eq!(listed(&expansion), Some("`cents`"));
+        assert_eq!(listed(&expansion), Some("`accounts`, `cents`"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Checks that the options are valid together and for this function. The checks are independent, so
 //! that one error does not hide another.
 
+pub(crate) mod commit;
 pub(crate) mod fingerprint;
 
 use crate::args::{Args, Given};
@@ -261,7 +262,8 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 
 const ONCE_WITH_LIST: &str = "`once` needs a single key, not a list: move `once`, and any `fingerprint` or `formerly`, \
     to a second attribute above this one, as in \
-    `#[distributed_lock(key = \"transfer:<request_id>\", on_conflict = \"retry\", once = \"24h\")]`";
+    `#[distributed_lock(key = \"transfer:<request_id>\", on_conflict = \"retry\", once = \"24h\", \
+    fingerprint = (from, to))]`";
 
 /// The pairs of options that cannot be combined, with their error messages.
 const EXCLUSIVE: [([&str; 2], &str); 14] = [

@@ -37,7 +37,7 @@ pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<Que
         // Skip this check if the value of `on_conflict` is invalid, because the user may have meant
         // "queue".
         if args.on_conflict.is_some() || !args.has("on_conflict") {
-            check_no_queue_attributes(item, errors);
+            check_no_serde(item, errors);
         }
         return None;
     };
@@ -75,15 +75,32 @@ pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<Que
     })
 }
 
-/// Reports any `#[state]` or `#[serde(..)]`: both need `on_conflict = "queue"`.
-fn check_no_queue_attributes(item: &Item, errors: &mut Errors) {
-    for queue_attrs in item.params.iter().map(|param| &param.queue_attrs) {
-        for attr in queue_attrs.state.iter().chain(&queue_attrs.serde) {
-            let name = attr.path().to_token_stream();
-            errors.over(
-                attr,
-                format!("`#[{name}]` on a parameter works only with {QUEUE}: set that option, or remove `#[{name}]`"),
-            );
+/// Reports any `#[serde(..)]`, which needs `on_conflict = "queue"`.
+fn check_no_serde(item: &Item, errors: &mut Errors) {
+    for attr in item.params.iter().flat_map(|param| &param.queue_attrs.serde) {
+        let message =
+            format!("`#[serde]` on a parameter works only with {QUEUE}: set that option, or remove `#[serde]`");
+        errors.over(attr, message);
+    }
+}
+
+/// Checks each `#[state]` of a function that is no job. `all` are its attributes.
+pub(crate) fn check_state_without_queue(all: &[&Args], item: &Item, errors: &mut Errors) {
+    // An invalid policy may have been meant as "queue".
+    if all
+        .iter()
+        .any(|args| args.policy().enqueues() || (args.has("on_conflict") && args.on_conflict.is_none()))
+    {
+        return;
+    }
+    let has_once = all.iter().any(|args| args.has("once"));
+    for param in &item.params {
+        if has_once {
+            check_state_attribute(param, errors);
+        } else if let Some(attr) = param.queue_attrs.state.first() {
+            let message =
+                format!("`#[state]` on a parameter works only with `once` or {QUEUE}: set one, or remove `#[state]`");
+            errors.over(attr, message);
         }
     }
 }

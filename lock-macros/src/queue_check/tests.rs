@@ -11,7 +11,7 @@ fn on(options: TokenStream, function: TokenStream) -> Vec<String> {
     let mut errors = Errors::new();
     let args = args::parse(options, &mut errors);
     let item = item::parse(function, &mut errors);
-    let plan = check::check(args, item.as_ref(), &mut errors);
+    let plan = crate::stack::check(args, Vec::new(), item.as_ref(), &mut errors);
     let messages = errors.messages();
     assert!(
         !messages.is_empty() || plan.is_some_and(|plan| plan.queue.is_some()),
@@ -129,7 +129,7 @@ fn other_policies_have_no_queue_plan() {
     );
     let messages = on(quote!(key = "k", on_conflict = "skip"), marked.clone());
     assert_eq!(messages.len(), 2, "{messages:?}");
-    assert!(messages[0].contains("`#[state]` on a parameter works only with `on_conflict = \"queue\"`"));
+    assert!(messages[0].contains("`#[state]` on a parameter works only with `once` or `on_conflict = \"queue\"`"));
     // If the policy is misspelled, `#[state]` and `#[serde]` cause no additional errors.
     one(
         &on(quote!(key = "k", on_conflict = "queu"), marked),

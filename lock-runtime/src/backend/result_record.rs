@@ -133,7 +133,10 @@ impl ResultSpec {
         {
             return Err(LockError::ResultMismatch {
                 key: key.clone(),
-                reason: "the earlier call had a different `fingerprint`; use a new key for a new request".to_owned(),
+                reason: "the earlier call had a different `fingerprint`; if this is a repeat, the fingerprint does not \
+                         serialize equally each time, so write `BTreeSet` for `HashSet`, and leave out times and random \
+                         values; only a new request takes a new key"
+                    .to_owned(),
             });
         }
         match fields.remove("value") {

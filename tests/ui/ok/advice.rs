@@ -135,7 +135,7 @@ async fn permits_below_queue_limit_the_jobs_that_run_together() {
 #[tokio::test(start_paused = true)]
 async fn once_above_a_list_gives_a_concurrent_repeat_the_first_result() {
     static RUNS: AtomicU32 = AtomicU32::new(0);
-    #[distributed_lock(key = "transfer:<request_id>", on_conflict = "retry", once = "24h")]
+    #[distributed_lock(key = "transfer:<request_id>", on_conflict = "retry", once = "24h", fingerprint = (from, to))]
     #[distributed_lock(key = ["account:<from>", "account:<to>"])]
     async fn transfer(request_id: &str, from: u64, to: u64) -> Result<u32, LockError> {
         sleep(SECOND).await;
@@ -471,6 +471,33 @@ async fn handler_builds_its_response_from_the_cached_data_of_an_inner_function()
     for _ in 0..2 {
         assert_eq!(handler(&receipts).await.unwrap().0, "7");
     }
+}
+
+#[tokio::test]
+async fn repeat_matches_if_its_set_is_ordered() {
+    #[distributed_lock(key = "cart", once = "24h", fingerprint = items)]
+    async fn buy(items: std::collections::BTreeSet<u8>) -> Result<usize, LockError> {
+        Ok(items.len())
+    }
+    let _default = manager();
+    assert_eq!(buy((0..20).collect()).await.unwrap(), 20);
+    assert_eq!(buy((0..20).rev().collect()).await.unwrap(), 20);
+    let mismatch = buy([1].into()).await.unwrap_err().to_string();
+    assert!(
+        mismatch.find("`BTreeSet`").unwrap() < mismatch.find("new key").unwrap(),
+        "{mismatch}"
+    );
+}
+
+#[tokio::test]
+async fn state_is_no_part_of_the_request() {
+    #[distributed_lock(key = "receipt:<id>", once = "24h")]
+    async fn book(#[state] receipts: &AtomicU32, id: u64) -> Result<u32, LockError> {
+        Ok(receipts.fetch_add(1, Ordering::Relaxed))
+    }
+    let _default = manager();
+    assert_eq!(book(&AtomicU32::new(7), 1).await.unwrap(), 7);
+    assert_eq!(book(&AtomicU32::new(8), 1).await.unwrap(), 7);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! errors: 5
+//! errors: 6
 
 use lock_runtime::{LockError, distributed_lock};
 
@@ -32,6 +32,15 @@ trait Bank {
     async fn audit(&self, _year: u16) -> Result<(), LockError> {
         Ok(())
     }
+}
+
+struct Payment {
+    id: u64,
+}
+
+#[distributed_lock(key = "payment:<payment.id>", once = "24h")]
+async fn pay_all_of(payment: Payment) -> Result<u64, LockError> {
+    Ok(payment.id)
 }
 
 fn main() {}

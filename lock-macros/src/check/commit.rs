@@ -1,0 +1,87 @@
+//! Refuses a body with `once` that commits its tied transaction without the result.
+//!
+//! The runtime refuses that commit too, but only after the body has had its other effects.
+
+use crate::error::Errors;
+use crate::item::Item;
+use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
+
+/// A body that names one of these has decided about its result.
+const CURES: [&str; 3] = ["commit_with", "with_result", "commit_without_result"];
+
+pub(crate) fn require_result(item: &Item, errors: &mut Errors) {
+    let mut body = Names::default();
+    body.collect(item.body.statements.clone());
+    let has = |name: &str| body.all.iter().any(|ident| ident == name);
+    if let Some(commit) = body.commits.last()
+        && has("TiedTransaction")
+        && !CURES.into_iter().any(has)
+    {
+        errors.at(
+            commit.span(),
+            "`commit` does not store the result of `once`, so it would fail after the rest of the body has run: write \
+             `commit_with(result)`; or `commit_without_result()` if the result is stored on another server",
+        );
+    }
+}
+
+#[derive(Default)]
+struct Names {
+    all: Vec<Ident>,
+    /// The `commit` of each `.commit()`.
+    commits: Vec<Ident>,
+}
+
+impl Names {
+    fn collect(&mut self, tokens: TokenStream) {
+        let trees: Vec<TokenTree> = tokens.into_iter().collect();
+        for start in 0..trees.len() {
+            match &trees[start..] {
+                [
+                    TokenTree::Punct(dot),
+                    TokenTree::Ident(name),
+                    TokenTree::Group(arguments),
+                    ..,
+                ] if dot.as_char() == '.'
+                    && name == "commit"
+                    && arguments.delimiter() == Delimiter::Parenthesis
+                    && arguments.stream().is_empty() =>
+                {
+                    self.commits.push(name.clone());
+                }
+                [TokenTree::Ident(name), ..] => self.all.push(name.clone()),
+                [TokenTree::Group(group), ..] => self.collect(group.stream()),
+                _ => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::attribute;
+    use quote::quote;
+
+    #[test]
+    fn only_plain_commit_of_tied_transaction_with_once_is_refused() {
+        let once = quote!(once = "1h");
+        let begin = quote!(let tx = TiedTransaction::begin(&POOL).await?;);
+        for (options, body, is_refused) in [
+            (&once, quote!(#begin Ok(tx.commit().await?)), true),
+            (&quote!(), quote!(#begin Ok(tx.commit().await?)), false),
+            (&once, quote!(POOL.begin().await?.commit().await), false),
+            (&once, quote!(#begin log.commit(7); finish(tx).await), false),
+            (&once, quote!(#begin log.commit(); tx.commit_with(()).await), false),
+            (
+                &once,
+                quote!(#begin log.commit(); tx.commit_without_result().await),
+                false,
+            ),
+            (&once, quote!(#begin tie.with_result(&())?; tx.commit().await), false),
+        ] {
+            let item = quote!(async fn refund() -> Result<(), E> { #body });
+            let expansion = attribute(quote!(key = "k", #options), item).to_string();
+            assert_eq!(expansion.contains("compile_error"), is_refused, "{options}: {body}");
+        }
+    }
+}
