@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, current};
+use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_tests::common::ms;
-use lock_tests::{Backend, Fixture, Proxy, RedisServer, TIMEOUT, Topology, eventually, on_each_server, spawn, within};
+use lock_tests::{
+    Backend, Fixture, Proxy, RedisServer, SOON, TIMEOUT, Topology, eventually, on_each_server, spawn, within,
+};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -62,21 +64,49 @@ async fn once_body_succeeds_once_despite_crashes_and_outage(backend: Backend) {
 }
 
 #[tokio::test]
-async fn lock_is_held_until_out_of_memory_server_stores_result() {
+async fn server_that_fills_up_during_body_stores_result() {
+    #[distributed_lock(key = "upper", once = "1h", manager = locks)]
+    #[distributed_lock(key = "lower", manager = locks)]
+    async fn stacked(locks: &LockManager, #[state] body: impl Future<Output = u32>) -> Result<u32, LockError> {
+        Ok(body.await)
+    }
+    let server = RedisServer::start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let set_full = |bytes| server.cli(&["CONFIG", "SET", "maxmemory", bytes]);
+    let body = async |result| {
+        set_full("1");
+        result
+    };
+    for result in [7, 8] {
+        let single = locks
+            .lock("job")
+            .run_once(REMEMBERED, async { Ok::<_, LockError>(body(result).await) });
+        assert_eq!(within(SOON, "the call", single).await.unwrap().unwrap(), 7);
+        set_full("0");
+        assert_eq!(
+            within(SOON, "the call", stacked(&locks, body(result))).await.unwrap(),
+            7
+        );
+        set_full("0");
+    }
+}
+
+#[tokio::test]
+async fn lock_is_held_until_refusing_server_stores_result() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let job = async {
-        server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+        server.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
         Ok::<_, LockError>(7)
     };
     let refusals = async {
-        let is_refused = async || server.cli(&["INFO", "errorstats"]).contains("errorstat_OOM");
+        let is_refused = async || server.cli(&["INFO", "errorstats"]).contains("errorstat_NOREPLICAS");
         lock_tests::eventually("the result is refused", TIMEOUT, is_refused).await;
     };
     // The call is cancelled while it retries storing the result.
     lock_tests::poll_until(locks.lock("job").run_once(REMEMBERED, job), refusals).await;
     assert!(server.exists("lock:job"));
-    server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
+    server.cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     let again = locks.lock("job").run_once(REMEMBERED, async { Ok::<_, LockError>(8) });
     assert_eq!(again.await.unwrap().unwrap(), 7);
 }
@@ -148,9 +178,11 @@ async fn late_renewal_reply_does_not_release_before_result_is_stored() {
     };
     let (send_end, end) = oneshot::channel();
     let first = request().run_once(REMEMBERED, async {
-        // The server refuses the result, and the body ends while a renewal is in flight.
-        server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
-        until_sent(1).await;
+        // The server refuses the result, and the body ends while a renewal's reply is in flight.
+        while !server.cli(&["INFO", "commandstats"]).contains("cmdstat_pexpire") {
+            sleep(ms(1)).await;
+        }
+        server.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
         send_end.send(()).unwrap();
         Ok::<_, ()>(1)
     });
@@ -160,7 +192,7 @@ async fn late_renewal_reply_does_not_release_before_result_is_stored() {
     };
     lock_tests::poll_until(first, retries).await;
     assert!(server.exists("lock:job"));
-    server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
+    server.cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     let second = request().run_once(REMEMBERED, async { Ok::<_, ()>(2) });
     assert_eq!(second.await.unwrap(), Ok(1));
 }

@@ -7,6 +7,7 @@ use redis::Value;
 use super::client::batch::command;
 use super::master::script_call::ScriptCall;
 use super::master::terms::Terms;
+use super::scripts::STORE_RESULT;
 use super::{RedisBackend, millis, reply, unless_forbidden};
 use crate::backend::{
     Acquired, AfterRelease, Applied, Away, Backend, BackendError, BackendErrorKind, BackendFuture, BackendResult,
@@ -164,10 +165,9 @@ impl RedisBackend {
         let names = self.names();
         let topology = &self.0.topology;
         let key = names.result(name);
-        let set = command(("SET", key, &result.record, "NX", "PX", millis(result.ttl)));
+        let set = STORE_RESULT.keys(1).arg((key, &result.record, millis(result.ttl)));
         let bytes = result.record.len();
-        let set = ScriptCall::of_command(&set).transferring(bytes);
-        let set = self.as_change(name, set, |reply| *reply != Value::Nil);
+        let set = self.as_change(name, set.transferring(bytes), |reply| *reply != Value::Nil);
         let is_first = topology.run(name, &set, deadline).await? != Value::Nil
             || self.read_confirmed_result(name, bytes, deadline).await?.as_ref() == Some(&result.record);
         if let Some(after) = request.release {

@@ -62,6 +62,8 @@ pub(super) static INSPECT: LuaScript = script!("lib/values.lua", "lib/holders.lu
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_fence_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/values.lua", "lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_PROBES: LuaScript = script!("delete_probes.lua");
+#[cfg(feature = "once")]
+pub(super) static STORE_RESULT: LuaScript = script!("lib/when_full.lua", "store_result.lua");
 // For periodic jobs.
 pub(super) static READ_RECORD: LuaScript = script!("read_record.lua");
 pub(super) static WRITE_RECORD: LuaScript = script!("write_record.lua");

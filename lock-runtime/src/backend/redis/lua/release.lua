@@ -41,6 +41,8 @@ local function release_with_result(lock, claim, stay_ms, result_key)
     return lock.error
   end
   local cached = redis.pcall('GET', result_key)
+  -- As in `when_full.lua`: the body has run, so a full server must not lose its result.
+  redis.pcall('ZREM', KEYS[2], '')
   local stored = cached or redis.pcall('SET', result_key, record, 'PX', ttl_ms)
   if has_failed(stored) then
     return stored

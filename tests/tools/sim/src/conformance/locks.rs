@@ -223,7 +223,7 @@ pub(super) fn results() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "no result is cached without memory or with an invalid ttl",
+            "a result is cached without memory, but not with an invalid ttl",
             [
                 send("SET lock:a me PX 5000"),
                 remember("me", "1", "0"),
