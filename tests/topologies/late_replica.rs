@@ -81,6 +81,19 @@ async fn lagging_replica_is_given_up_until_it_is_prompt() {
 }
 
 #[tokio::test]
+async fn lagging_replica_is_given_up_although_all_callers_leave_early() {
+    collector::install();
+    let (pair, link) = Replication::with_link();
+    let url = pair.master.url();
+    let locks = manager(&url, "one").await;
+    link.set_rtt(Duration::from_secs(2));
+    let call = |number: u32| timeout(ms(250), locks.lock(format!("job:{number}")).run(async {}));
+    let given_up = eventually("the manager warns", STALL_LIMIT, async || stall_warnings(&url) > 0);
+    calls_during(given_up, ms(200), call).await;
+    assert_acquires(&locks, "afterwards").await;
+}
+
+#[tokio::test]
 async fn replica_that_is_slightly_behind_fails_no_call_and_is_waited_for() {
     let (pair, link) = Replication::with_link();
     let locks = manager(&pair.master.url(), "one").await;

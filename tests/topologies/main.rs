@@ -45,3 +45,4 @@ mod sentinel_failover;
 mod sharded_endpoint;
 mod support;
 mod tls;
+mod witness_permissions;

@@ -73,7 +73,7 @@ impl Gate<'_> {
         let mut replicas = 0;
         loop {
             if let Some(wait) = wait.take().filter(|_| needs_replica) {
-                replicas = self.master.count_replicas(self.connection, &wait, deadline).await?;
+                replicas = wait.count(self.connection, deadline).await?;
             }
             let missing = |view: &View| match view.verdict(self.terms.requires) {
                 _ if self.counts_in(view, sent, replicas) => Some(0),

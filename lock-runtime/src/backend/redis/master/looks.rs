@@ -3,18 +3,13 @@
 
 use std::sync::Arc;
 
-use redis::Value;
 use tracing::instrument::WithSubscriber;
 
 use super::Master;
 use super::observer::Occasion;
 use super::view::Event;
-use super::waits::Wait;
 use crate::backend::redis::client::batch::Operation;
-use crate::backend::redis::client::connection::Connection;
-use crate::backend::redis::client::error::{code, redis_error};
-use crate::backend::redis::client::reply::unexpected;
-use crate::backend::{BackendError, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{BackendResult, REPLY_TIMEOUT};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
@@ -57,6 +52,7 @@ impl Master {
             return Ok(());
         };
         let occasion = Occasion {
+            clock: deadline.runtime().clock,
             server: last.server,
             failover_epoch: connection.failover_epoch(),
             began,
@@ -82,48 +78,10 @@ impl Master {
         let wait = self
             .waits
             .request(&connection, wanted, Some(beside), deadline.runtime(), Arc::clone);
-        if self.count_replicas(&connection, &wait, deadline).await? >= wanted {
-            self.observer
-                .record(Some(connection.failover_epoch()), Event::TestPassed);
+        if wait.count(&connection, deadline).await? >= wanted {
+            let passed = Event::TestPassed(deadline.runtime().clock.now());
+            self.observer.record(Some(connection.failover_epoch()), passed);
         }
         Ok(())
     }
-
-    /// Returns how many replicas have confirmed a WAIT, and records if they are too few.
-    pub(super) async fn count_replicas(
-        &self,
-        connection: &Connection,
-        wait: &Wait,
-        deadline: &Deadline,
-    ) -> BackendResult<usize> {
-        let reply = connection.await_reply(wait.reply(), deadline).await?;
-        let now = deadline.runtime().clock.now();
-        let min_replicas = self.observer.view.borrow().min_replicas;
-        let record = |event| self.observer.record(Some(connection.failover_epoch()), event);
-        match connection.check(reply).map_err(BackendError::from) {
-            Ok(Value::Int(count)) => {
-                let count = usize::try_from(count).unwrap_or(0);
-                if count < min_replicas.unwrap_or(1) {
-                    record(Event::WaitTimedOut(now));
-                }
-                Ok(count)
-            }
-            Ok(other) => Err(unexpected(&other)),
-            Err(failure) if min_replicas.is_none() && is_wait_denied(&failure) => {
-                record(Event::WaitDenied(now));
-                Ok(0)
-            }
-            Err(failure) => Err(failure),
-        }
-    }
-}
-
-/// Returns true if the server, or a proxy in front of it, denies or lacks WAIT. A master that has
-/// become a replica refuses it too, but must not be trusted for that.
-fn is_wait_denied(failure: &BackendError) -> bool {
-    let Some(error) = redis_error(failure) else {
-        return false;
-    };
-    let is_replica = error.detail().is_some_and(|text| text.contains("cannot be used with"));
-    !failure.is_away() && !is_replica && !matches!(code(error), None | Some("UNBLOCKED" | "NOAUTH"))
 }

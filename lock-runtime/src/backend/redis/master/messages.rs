@@ -80,9 +80,21 @@ pub(super) fn unconfirmed(view: &View) -> BackendError {
 pub(super) struct Warnings {
     of_settings: Option<&'static str>,
     of_replica: Option<&'static str>,
+    has_warned_of_nodes: bool,
 }
 
 impl Warnings {
+    pub(super) fn lacks_cluster_nodes(&mut self, server: &str, error: &redis::RedisError) {
+        if !std::mem::replace(&mut self.has_warned_of_nodes, true) {
+            tracing::warn!(
+                server,
+                %error,
+                "the Redis server refuses CLUSTER NODES, so a master that is cut off goes unnoticed, and a failover \
+                 can lose locks, jobs and results; give the user `+cluster|nodes`"
+            );
+        }
+    }
+
     pub(super) fn update(&mut self, view: &View) {
         let Some(look) = &view.look else { return };
         let server = &look.server;

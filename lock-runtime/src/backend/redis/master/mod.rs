@@ -19,6 +19,7 @@
 mod gate;
 pub(super) mod link;
 mod looks;
+mod majority;
 mod messages;
 pub(super) mod observer;
 mod posted;
@@ -88,8 +89,8 @@ impl Master {
             main: connections(),
             renewals: connections(),
             slow: connections(),
+            waits: WaitsByConnection::new(Arc::clone(&observer)),
             observer,
-            waits: WaitsByConnection::default(),
         })
     }
 

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use redis::{Cmd, Value};
+use redis::{Cmd, RedisResult, Value};
 use tokio::sync::{Notify, watch};
 
+use super::majority::{Contact, Majority};
 use super::messages::{Warnings, wrong_role};
-use super::report::{Persistence, Replica, Report, silence_of_majority};
+use super::report::{Persistence, Replica, Report};
 use super::view::{Event, Look, Standing, View};
 use crate::backend::net::settings::BackendSettings;
 use crate::backend::redis::client::batch::command;
@@ -16,7 +17,7 @@ use crate::backend::redis::client::error::{classify, code};
 use crate::backend::redis::client::reply::{field, pairs, text};
 use crate::backend::redis::client::server_info::ServerInfo;
 use crate::backend::{Away, BackendError, BackendResult};
-use crate::background::clock::BootInstant;
+use crate::background::clock::{BootInstant, Clock};
 use crate::sync::Mutex;
 
 /// While a replica confirms, the sentinels are asked only this often, to learn of new ones.
@@ -25,6 +26,8 @@ const SENTINEL_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct Observer {
     pub(super) view: watch::Sender<View>,
     pub(super) witnesses: Witnesses,
+    /// Used only in a cluster.
+    majority: Mutex<Majority>,
     /// Shared by all masters of a cluster.
     has_seen_replica: Arc<AtomicBool>,
     /// `None` for the CLI, which only inspects and repairs. Lock this after `view`.
@@ -46,6 +49,7 @@ pub(crate) enum Witnesses {
 
 /// Where and when a look is taken.
 pub(super) struct Occasion {
+    pub(super) clock: Clock,
     pub(super) server: String,
     pub(super) failover_epoch: u64,
     pub(super) began: BootInstant,
@@ -77,6 +81,7 @@ impl Observer {
         Arc::new(Self {
             view: watch::Sender::new(view),
             witnesses,
+            majority: Mutex::default(),
             has_seen_replica,
             warnings: (!settings.is_operator).then(Mutex::default),
             looking: Arc::default(),
@@ -121,7 +126,7 @@ impl Observer {
                 Ok(None)
             }
         };
-        let Occasion { began, known, .. } = occasion;
+        let known = occasion.known;
         let (info, role, nodes) = tokio::try_join!(
             biased;
             ask(command("INFO")),
@@ -162,20 +167,29 @@ impl Observer {
             }
         }
         if let Some(nodes) = nodes {
-            // A user who may not ask could otherwise never use a master without a replica.
-            let nodes = nodes.ok().as_ref().and_then(text).unwrap_or_default();
-            let now_us = info
-                .as_ref()
-                .and_then(|info| info.get("server_time_usec")?.parse::<u64>().ok());
-            let silence = silence_of_majority(&nodes, now_us.unwrap_or(0) / 1_000);
-            self.record_standing(Standing {
-                is_disputed: false,
-                asked_at: Some(began),
-                vouched_at: silence.map(|silence| began.minus(silence)),
-            });
+            self.record_cluster_nodes(nodes, info.as_ref(), &occasion);
         }
         self.record_report(report, occasion);
         Ok(Ok(info))
+    }
+
+    fn record_cluster_nodes(&self, nodes: RedisResult<Value>, info: Option<&ServerInfo>, occasion: &Occasion) {
+        // A user who may not ask could otherwise never use a master without a replica.
+        if let (Err(error), Some(warnings)) = (&nodes, &self.warnings) {
+            warnings.lock().lacks_cluster_nodes(&occasion.server, error);
+        }
+        let nodes = nodes.ok().as_ref().and_then(text).unwrap_or_default();
+        let now_us = info.and_then(|info| info.get("server_time_usec")?.parse::<u64>().ok());
+        let contact = Contact::of(&nodes, now_us.unwrap_or(0) / 1_000);
+        let vouched_at = self
+            .majority
+            .lock()
+            .update(contact, occasion.began, occasion.clock.now());
+        self.record_standing(Standing {
+            is_disputed: false,
+            asked_at: Some(occasion.began),
+            vouched_at,
+        });
     }
 
     fn record_report(&self, report: Report, occasion: Occasion) {
@@ -214,7 +228,7 @@ impl Observer {
 }
 
 /// An error reply is an answer too, unless it says that the server cannot serve now.
-fn answer(reply: Value) -> BackendResult<redis::RedisResult<Value>> {
+fn answer(reply: Value) -> BackendResult<RedisResult<Value>> {
     let reply = reply.extract_error();
     if let Err(error) = &reply {
         let failure = classify(error.clone());

@@ -1,6 +1,4 @@
-//! [`Report`]: what a server says about itself, in its replies to INFO, ROLE and CLUSTER NODES.
-
-use std::time::Duration;
+//! [`Report`]: what a server says about itself, in its replies to INFO and ROLE.
 
 use redis::Value;
 
@@ -8,7 +6,7 @@ use crate::backend::redis::client::reply::text;
 use crate::backend::redis::client::server_info::ServerInfo;
 
 /// A replica acknowledges once a second, so one that has been silent for this many has stalled.
-const STALLED_LAG: u64 = 10;
+const STALLED_LAG: i64 = 10;
 
 /// The default is the report of a server that tells nothing, which is accepted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -98,59 +96,22 @@ impl Report {
 fn judge_fields(fields: &str, master_offset: Option<u64>) -> Option<Replica> {
     let field = |name| fields.split(',').find_map(|field| field.strip_prefix(name));
     let number = |name| field(name)?.parse().ok();
-    let judged = judge(number("port=")?, number("offset=")?, master_offset?, number("lag=")?)?;
+    // Redis subtracts two clocks, so the lag is sometimes -1.
+    let lag = field("lag=")?.parse().ok()?;
+    let judged = judge(number("port=")?, number("offset=")?, master_offset?, lag)?;
     Some(match field("state=")? {
         "online" => judged,
         _ => Replica::Absent,
     })
 }
 
-fn judge(port: u64, offset: u64, master_offset: u64, lag: u64) -> Option<Replica> {
+fn judge(port: u64, offset: u64, master_offset: u64, lag: i64) -> Option<Replica> {
     let is_loading = offset == 0 && master_offset > 0;
     match port {
         0 => None,
         _ if is_loading || lag >= STALLED_LAG => Some(Replica::Stalled),
         _ => Some(Replica::InSync),
     }
-}
-
-/// Returns how long ago a majority of a cluster's masters have last been in touch with this one, or
-/// `None` if they are not now. `nodes` is its reply to CLUSTER NODES at its time `now_ms`.
-///
-/// A node pings each other one at least twice in a node timeout. So one that owes no pong has heard
-/// of this master too recently to vote against it, whatever that timeout is.
-pub(super) fn silence_of_majority(nodes: &str, now_ms: u64) -> Option<Duration> {
-    let lines: Vec<Vec<_>> = nodes.lines().map(|line| line.split(' ').collect()).collect();
-    let mut own_id = None;
-    let mut masters = 0;
-    let mut silences = Vec::new();
-    for line in &lines {
-        // Only a master with slots votes.
-        if let [id, _, flags, _, ping_sent, pong_received, _, link, _slots, ..] = line[..] {
-            masters += 1;
-            if flags.contains("myself") {
-                own_id = Some(id);
-                silences.push(0);
-            } else if link == "connected" && ping_sent == "0" {
-                silences.push(now_ms.saturating_sub(pong_received.parse().ok()?));
-            }
-        }
-    }
-    let replicas = Vec::from_iter(
-        lines
-            .iter()
-            .filter(|line| line.get(3).is_some_and(|id| Some(*id) == own_id)),
-    );
-    if replicas.is_empty() {
-        return Some(Duration::ZERO);
-    }
-    silences.sort_unstable();
-    let silence = *silences.get(masters / 2)?;
-    // Only a majority can declare a node failed, so this master has been in touch since.
-    let have_failed = replicas
-        .iter()
-        .all(|line| line[2].split(',').any(|flag| flag == "fail"));
-    Some(Duration::from_millis(if have_failed { 0 } else { silence }))
 }
 
 #[cfg(test)]

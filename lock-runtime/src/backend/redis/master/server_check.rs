@@ -57,10 +57,12 @@ pub(super) struct CheckedLocator {
 impl CheckedLocator {
     /// Sends all requests concurrently.
     async fn check(&self, server: &str, connection: &Multiplexer, failover_epoch: u64) -> BackendResult<()> {
+        let clock = self.background.get().ok_or_else(runtime_ended)?.clock;
         let occasion = Occasion {
+            clock,
             server: server.to_owned(),
             failover_epoch,
-            began: self.background.get().ok_or_else(runtime_ended)?.clock.now(),
+            began: clock.now(),
             known: None,
         };
         let send = |command| async move { connection.command(&command).await.map_err(classify) };

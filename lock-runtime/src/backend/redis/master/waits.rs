@@ -12,16 +12,21 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::Shared;
-use redis::Value;
+use redis::{RedisError, Value};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
+use super::observer::Observer;
+use super::view::Event;
+use crate::backend::BackendResult;
 use crate::backend::redis::client::batch::{Operation, command};
 use crate::backend::redis::client::connection::{BLOCKING_TIMEOUT, Connection, ConnectionState};
+use crate::backend::redis::client::error::{classify, code};
 use crate::backend::redis::client::recipient::OVERDUE;
+use crate::backend::redis::client::reply::unexpected;
 use crate::backend::redis::client::script::LuaScript;
 use crate::background::clock::{BootInstant, Clock};
-use crate::background::runtime::BackgroundRuntime;
+use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::duration::millis;
 use crate::sync::Mutex;
 
@@ -31,6 +36,9 @@ static MARK: LuaScript = LuaScript::new(&[include_str!("mark.lua")]);
 const MAX_IN_FLIGHT: u32 = 3;
 /// Lets the writes of a burst share a WAIT.
 const MIN_SPACING: Duration = Duration::from_millis(2);
+/// The timeout while the replicas are late. It ends before [`BLOCKING_TIMEOUT`] even on an idle
+/// server, so a replica that passes a test is also prompt enough for requests.
+const TEST_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A posted request that lacks only the number of replicas. It gets `None` if that is overdue.
 type Parked = Box<dyn FnOnce(Option<usize>, BootInstant) + Send>;
@@ -43,8 +51,12 @@ pub(super) struct Wait {
 }
 
 impl Wait {
-    pub(super) fn reply(&self) -> Shared<oneshot::Receiver<Value>> {
-        self.reply.clone()
+    /// Returns how many replicas have confirmed it.
+    pub(super) async fn count(&self, connection: &Connection, deadline: &Deadline) -> BackendResult<usize> {
+        match connection.check(connection.await_reply(self.reply.clone(), deadline).await?)? {
+            Value::Int(count) => Ok(usize::try_from(count).unwrap_or(0)),
+            other => Err(unexpected(&other)),
+        }
     }
 
     /// Keeps a request that this WAIT follows, until the reply.
@@ -75,10 +87,14 @@ impl Drop for Parking {
     }
 }
 
-#[derive(Default)]
-pub(super) struct WaitsByConnection(Mutex<Vec<Arc<Waits>>>);
+pub(super) struct WaitsByConnection {
+    observer: Arc<Observer>,
+    all: Mutex<Vec<Arc<Waits>>>,
+}
 
 struct Waits {
+    observer: Arc<Observer>,
+    failover_epoch: u64,
     /// Weak, so that a WAIT without a reply does not keep a dead connection open.
     connection: Weak<ConnectionState>,
     /// The WAIT that has been requested, but not sent yet.
@@ -89,6 +105,11 @@ struct Waits {
 }
 
 impl WaitsByConnection {
+    pub(super) fn new(observer: Arc<Observer>) -> Self {
+        let all = Mutex::default();
+        Self { observer, all }
+    }
+
     /// Calls `queue` with a WAIT that follows what it adds to the connection's batch.
     ///
     /// Since Redis 7.2, WAIT covers only the writes of its own connection. To cover all earlier
@@ -134,7 +155,7 @@ impl WaitsByConnection {
     }
 
     fn of(&self, connection: &Connection) -> Arc<Waits> {
-        let mut all = self.0.lock();
+        let mut all = self.all.lock();
         if let Some(waits) = all
             .iter()
             .find(|it| it.connection.as_ptr() == Arc::as_ptr(&connection.state))
@@ -143,6 +164,8 @@ impl WaitsByConnection {
         }
         all.retain(|waits| waits.connection.strong_count() > 0);
         let waits = Arc::new(Waits {
+            observer: Arc::clone(&self.observer),
+            failover_epoch: connection.failover_epoch(),
             connection: Arc::downgrade(&connection.state),
             next: Mutex::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT as usize),
@@ -156,7 +179,7 @@ impl WaitsByConnection {
 impl Waits {
     /// Sends the next WAIT, and passes its reply on.
     async fn deliver(self: Arc<Self>, replicas: usize, mut parking: Parking, sender: oneshot::Sender<Value>) {
-        let mut send = pin!(self.send(replicas));
+        let mut send = pin!(self.send(replicas, parking.clock));
         let early = timeout(OVERDUE, &mut send).await;
         if let Ok(Some(Value::Int(count))) = early {
             parking.replicas = usize::try_from(count).ok();
@@ -170,18 +193,41 @@ impl Waits {
         drop(reply.map(|reply| sender.send(reply)));
     }
 
-    /// Sends the next WAIT when it is due, and returns its reply.
-    async fn send(&self, replicas: usize) -> Option<Value> {
+    /// Sends the next WAIT when it is due, and returns its reply. The view learns of a late replica
+    /// here, because the callers may have given up.
+    async fn send(&self, replicas: usize, clock: Clock) -> Option<Value> {
         // Spread the WAITs over a round trip, so that no write to a far server waits long for the
         // next one.
         let spacing = (*self.round_trip.lock() / (MAX_IN_FLIGHT + 1)).max(MIN_SPACING);
         drop(timeout(spacing, self.in_flight.acquire_many(MAX_IN_FLIGHT)).await);
         let _permit = self.in_flight.acquire().await;
         *self.next.lock() = None;
-        let wait = command(("WAIT", replicas, millis(BLOCKING_TIMEOUT)));
+        let is_test = self.observer.view.borrow().stall.is_some();
+        let timeout = if is_test { TEST_TIMEOUT } else { BLOCKING_TIMEOUT };
+        let wait = command(("WAIT", replicas, millis(timeout)));
         let replies = self.connection.upgrade()?.multiplexer.send_blocking(&wait);
         let (replies, round_trip) = replies.await.ok()?;
         *self.round_trip.lock() = round_trip;
-        replies.into_values().next()
+        let reply = replies.into_values().next()?;
+        let is_optional = self.observer.view.borrow().min_replicas.is_none();
+        let record = |event| self.observer.record(Some(self.failover_epoch), event);
+        match &reply {
+            Value::Int(count) if usize::try_from(*count).unwrap_or(0) < replicas => {
+                record(Event::WaitTimedOut(clock.now()));
+            }
+            Value::ServerError(error) if is_optional && is_denial(error.clone().into()) => {
+                record(Event::WaitDenied(clock.now()));
+                return Some(Value::Int(0));
+            }
+            _ => {}
+        }
+        Some(reply)
     }
+}
+
+/// Returns true if the server, or a proxy in front of it, denies or lacks WAIT. A master that has
+/// become a replica refuses it too, but must not be trusted for that.
+fn is_denial(error: RedisError) -> bool {
+    let is_replica = error.detail().is_some_and(|text| text.contains("cannot be used with"));
+    !is_replica && !matches!(code(&error), Some("UNBLOCKED" | "NOAUTH")) && !classify(error).is_away()
 }

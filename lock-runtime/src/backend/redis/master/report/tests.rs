@@ -14,6 +14,7 @@ fn info_is_judged_by_its_best_replica() {
         ("connected_slaves:0".to_owned(),                                  Absent),
         ("connected_slaves:1".to_owned(),                                  Unjudged),
         (replica("port=1,state=online,offset=80,lag=9"),                   InSync),
+        (replica("port=1,state=online,offset=80,lag=-1"),                  InSync),
         (replica("port=1,state=wait_bgsave,offset=0,lag=0"),               Absent),
         (replica("port=1,state=online,offset=0,lag=0"),                    Stalled),
         (replica("port=1,state=online,offset=0,lag=0").replace("90", "0"), InSync),
@@ -40,35 +41,5 @@ fn role_tells_of_replicas_too() {
     ] {
         let report = Report::of_role(&redis::parse_redis_value(reply.as_bytes()).unwrap());
         assert_eq!((report.other_role.as_deref(), report.replica), (other_role, replica), "{reply}");
-    }
-}
-
-#[test]
-#[rustfmt::skip]
-fn cluster_master_with_replica_needs_majority_in_touch() {
-    let nodes = |[second, third]: [&str; 2], replica: &str| {
-        format!(
-            "aa h:1@2 myself,master - 0 5 1 connected 0-9\n\
-             bb h:3@4 master - {second} 10-19\n\
-             cc h:5@6 master - {third} 20-29 31\n\
-             dd h:7@8 {replica} 0 5 1 connected\n\
-             ee h:9@10 master - 0 99 0 connected\n"
-        )
-    };
-    let recent = "0 95 2 connected";
-    let earlier = "0 80 2 connected";
-    let silent = "97 95 2 connected";
-    let closed = "0 95 2 disconnected";
-    for (others, replica, millis) in [
-        ([earlier, recent], "slave aa",       Some(5)),
-        ([earlier, silent], "slave aa",       Some(20)),
-        ([earlier, silent], "slave,fail? aa", Some(20)),
-        ([earlier, silent], "slave,fail aa",  Some(0)),
-        ([silent, silent],  "slave,fail aa",  None),
-        ([closed, silent],  "slave aa",       None),
-        ([closed, closed],  "slave bb",       Some(0)),
-    ] {
-        let silence = silence_of_majority(&nodes(others, replica), 100);
-        assert_eq!(silence, millis.map(Duration::from_millis), "{others:?} {replica}");
     }
 }

@@ -18,9 +18,13 @@ use super::report::{Persistence, Replica, Report};
 use super::terms::{Requires, Stake, Terms};
 use crate::background::clock::BootInstant;
 
-/// How long a replica may be late, before requests go on without it. A call that waits for an
-/// outage outlasts this by default.
+/// How long a replica may be late in all, before requests go on without it. A call that waits for
+/// an outage outlasts this by default.
 const LONGEST_STALL: Duration = Duration::from_secs(8);
+/// Stalls add up if they are less than this apart.
+const STALL_MEMORY: Duration = Duration::from_secs(60);
+/// How long a replica that was given up must pass all tests, so that one that flaps stays so.
+const PROBATION: Duration = Duration::from_secs(3);
 /// How long a word for a master lasts. A sentinel hears of each server once a second.
 pub(crate) const WORD_LASTS: Duration = Duration::from_secs(3);
 /// How long no WAIT is sent after the server has denied one.
@@ -37,6 +41,8 @@ pub(super) struct View {
     /// `None` if the master has no witnesses.
     pub(super) standing: Option<Standing>,
     pub(super) stall: Option<Stall>,
+    /// The last one that has ended before the replica was given up.
+    pub(super) past_stall: Option<Stall>,
     pub(super) wait_denied_at: Option<BootInstant>,
     /// Since when there is no replica to wait for.
     pub(super) alone_since: Option<BootInstant>,
@@ -63,10 +69,12 @@ pub(crate) struct Standing {
     pub(crate) vouched_at: Option<BootInstant>,
 }
 
-/// The first and the last WAIT that has timed out, since a replica last confirmed a test in time.
+/// It begins with a WAIT that times out, and ends with a test that passes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stall {
-    since: BootInstant,
+    /// Includes the stalls shortly before it.
+    length: Duration,
+    /// When the last WAIT has timed out.
     pub(super) until: BootInstant,
 }
 
@@ -77,7 +85,7 @@ pub(super) enum Event {
     WaitTimedOut(BootInstant),
     WaitDenied(BootInstant),
     /// The replicas have confirmed a new write within one WAIT.
-    TestPassed,
+    TestPassed(BootInstant),
     /// Another server is the master now.
     FailedOver,
 }
@@ -192,6 +200,7 @@ impl View {
                 let has_left = self.min_replicas.is_none() && look.report.replica == Replica::Absent;
                 if has_left || look.report.other_role.is_some() {
                     self.stall = None;
+                    self.past_stall = None;
                 }
                 self.wait_denied_at.take_if(|at| look.began.since(*at) >= DENIAL);
                 at = Some(look.began);
@@ -199,14 +208,26 @@ impl View {
             }
             Event::Witnessed(standing) => self.standing = Some(standing),
             Event::WaitTimedOut(until) => {
-                self.stall.get_or_insert(Stall { since: until, until }).until = until;
+                let length = match (self.stall, self.past_stall) {
+                    (Some(stall), _) => stall.length + until.since(stall.until),
+                    (None, Some(past)) if until.since(past.until) < STALL_MEMORY => past.length,
+                    (None, _) => Duration::ZERO,
+                };
+                self.stall = Some(Stall { length, until });
                 at = Some(until);
             }
             Event::WaitDenied(time) => {
                 self.wait_denied_at = Some(time);
                 at = Some(time);
             }
-            Event::TestPassed => self.stall = None,
+            Event::TestPassed(now) => match self.stall {
+                Some(_) if !self.has_given_up() => self.past_stall = self.stall.take(),
+                Some(stall) if now.since(stall.until) >= PROBATION => {
+                    self.stall = None;
+                    self.past_stall = None;
+                }
+                Some(_) | None => {}
+            },
             Event::FailedOver => {
                 *self = Self {
                     min_replicas: self.min_replicas,
@@ -227,8 +248,11 @@ impl View {
     fn lacks_replica(&self) -> bool {
         // A cluster's replica confirms nothing, because it refuses WAIT.
         let is_master = self.look.as_ref().is_some_and(|look| look.report.other_role.is_none());
-        let is_given_up = self.stall.is_some_and(|it| it.until.since(it.since) >= LONGEST_STALL);
-        self.min_replicas.is_none() && is_master && (is_given_up || !self.lists_usable_replica())
+        self.min_replicas.is_none() && is_master && (self.has_given_up() || !self.lists_usable_replica())
+    }
+
+    fn has_given_up(&self) -> bool {
+        self.min_replicas.is_none() && self.stall.is_some_and(|stall| stall.length >= LONGEST_STALL)
     }
 
     fn lists_usable_replica(&self) -> bool {

@@ -56,7 +56,7 @@ fn view_after(history: &str) -> View {
             "unjudged" => looked(Replica::Unjudged),
             "untold" => looked(Replica::Untold),
             "late" => Event::WaitTimedOut(now),
-            "prompt" => Event::TestPassed,
+            "prompt" => Event::TestPassed(now),
             "no-wait" => Event::WaitDenied(now),
             "failover" => Event::FailedOver,
             "vouch" => standing(now, false, true),
@@ -131,7 +131,13 @@ fn history_decides_what_is_waited_for() {
         ("in-sync late 8 late",                         GoAlone),
         ("in-sync late 10 late 11 in-sync",             GoAlone),
         ("in-sync late 10 stalled 11 in-sync late",     GoAlone),
-        ("in-sync late 10 late 11 prompt",              WaitFor(1)),
+        ("in-sync late 10 late 12 prompt",              GoAlone),
+        ("in-sync late 10 late 13 prompt",              WaitFor(1)),
+        ("in-sync late 10 late 13 prompt late 20 late", Stalled),
+        ("in-sync late 5 late prompt 9 late 11 late",   Stalled),
+        ("in-sync late 5 late prompt 9 late 12 late",   GoAlone),
+        ("in-sync late 5 late prompt 70 late 73 late",  Stalled),
+        ("min+1 in-sync late 10 late prompt",           WaitFor(1)),
         ("in-sync no-wait 299 in-sync",                 GoAlone),
         ("in-sync no-wait 300 in-sync",                 WaitFor(1)),
         ("min+2 absent",                                WaitFor(2)),
@@ -162,6 +168,8 @@ struct History {
     has_seen_replica: bool,
     /// The WAITs that have timed out since a test has passed, or the replica has left.
     timeouts: Vec<BootInstant>,
+    /// How long the recent stalls before those have lasted, and when the last has ended.
+    earlier: Option<(Duration, BootInstant)>,
     /// When the replica has last been worth waiting for.
     relied_on_at: Option<BootInstant>,
     standing: Option<Standing>,
@@ -187,18 +195,28 @@ impl History {
                 };
                 self.has_seen_replica |= report.replica == InSync;
                 if report.replica == Absent && view.min_replicas.is_none() {
-                    self.timeouts.clear();
+                    self.forget_stalls();
                 }
                 self.look = Some((now, report.clone()));
                 look(now, report, self.has_seen_replica)
             }
             12..22 => {
+                if self.timeouts.is_empty() {
+                    self.earlier
+                        .take_if(|(_, end)| now.since(*end) >= Duration::from_secs(60));
+                }
                 self.timeouts.push(now);
                 Event::WaitTimedOut(now)
             }
             22..24 => {
-                self.timeouts.clear();
-                Event::TestPassed
+                let last = *self.timeouts.last()?;
+                if view.min_replicas.is_some() || self.stalled_for() < Duration::from_secs(8) {
+                    self.earlier = Some((self.stalled_for(), last));
+                    self.timeouts.clear();
+                } else if now.since(last) >= Duration::from_secs(3) {
+                    self.forget_stalls();
+                }
+                Event::TestPassed(now)
             }
             24..34 if view.standing.is_some() => {
                 let event = standing(now, random.u8(..6) == 0, random.u8(..4) > 0);
@@ -210,16 +228,27 @@ impl History {
             34 => {
                 self.failovers += 1;
                 self.look = None;
-                self.timeouts.clear();
+                self.forget_stalls();
                 Event::FailedOver
             }
             _ => return None,
         })
     }
 
+    fn forget_stalls(&mut self) {
+        self.timeouts.clear();
+        self.earlier = None;
+    }
+
+    /// Returns zero outside a stall.
+    fn stalled_for(&self) -> Duration {
+        let earlier = self.earlier.map_or(Duration::ZERO, |(length, _)| length);
+        let ends = self.timeouts.last().zip(self.timeouts.first());
+        ends.map_or(Duration::ZERO, |(last, first)| earlier + last.since(*first))
+    }
+
     fn has_usable_replica(&self) -> bool {
-        let stalled_for = self.timeouts.last().zip(self.timeouts.first());
-        let is_given_up = stalled_for.is_some_and(|(last, first)| last.since(*first) >= Duration::from_secs(8));
+        let is_given_up = self.stalled_for() >= Duration::from_secs(8);
         !is_given_up && self.look.as_ref().is_some_and(|(_, it)| it.replica == Replica::InSync)
     }
 

@@ -14,6 +14,7 @@ use super::reports::{Address, Heard, Report};
 use super::{Known, Sentinels, queries};
 use crate::backend::REPLY_TIMEOUT;
 use crate::backend::redis::client::endpoint::{Endpoint, NamedBy};
+use crate::backend::redis::client::error::code;
 use crate::backend::redis::client::url::Sentinel;
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
@@ -68,11 +69,8 @@ impl Sentinels {
         let query = queries::report(sentinel, &self.service, began, &self.background);
         let report = match timeout(limit, query).await {
             Ok(Ok(Some((report, is_incomplete)))) => {
-                if is_incomplete && !self.has_warned.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(
-                        "a sentinel refuses `SENTINEL MASTER` or `SENTINEL SENTINELS`, so a planned failover can lose \
-                         jobs; allow both commands"
-                    );
+                if is_incomplete {
+                    self.warn_of_permissions();
                 }
                 Some(report)
             }
@@ -82,6 +80,15 @@ impl Sentinels {
             }
         };
         self.record(address, sentinel, began, report);
+    }
+
+    fn warn_of_permissions(&self) {
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "a sentinel refuses a command, so a planned failover can lose locks and jobs; give its user \
+                 `+sentinel|master +sentinel|sentinels +subscribe &+switch-master &+try-failover`"
+            );
+        }
     }
 
     fn record(self: &Arc<Self>, address: &Address, sentinel: &Sentinel, began: BootInstant, report: Option<Report>) {
@@ -147,12 +154,17 @@ async fn ask_on_request(sentinels: Weak<Sentinels>, requested: Arc<Notify>) {
 async fn follow(sentinels: Weak<Sentinels>, address: Address, sentinel: Sentinel) -> Option<()> {
     sentinels.upgrade()?.ask(&address, &sentinel).await;
     loop {
-        for endpoint in &sentinel {
-            if let Ok(Ok(mut connection)) = timeout(REPLY_TIMEOUT, endpoint.subscribe()).await
-                && let Ok(Ok(())) = timeout(REPLY_TIMEOUT, connection.subscribe("+switch-master")).await
-            {
-                // Separately, so that a user who may not read this channel still follows failovers.
-                let _optional = timeout(REPLY_TIMEOUT, connection.subscribe("+try-failover")).await;
+        'login: for endpoint in &sentinel {
+            if let Ok(Ok(mut connection)) = timeout(REPLY_TIMEOUT, endpoint.subscribe()).await {
+                // Separately, so that a user who may read only one channel still gets that.
+                for channel in ["+switch-master", "+try-failover"] {
+                    let subscribed = timeout(REPLY_TIMEOUT, connection.subscribe(channel)).await;
+                    match subscribed {
+                        Ok(Ok(())) => {}
+                        Ok(Err(error)) if code(&error) == Some("NOPERM") => sentinels.upgrade()?.warn_of_permissions(),
+                        Ok(Err(_)) | Err(_) => continue 'login,
+                    }
+                }
                 let mut messages = connection.on_message();
                 // Ask first, because a failover may have begun before the subscription.
                 sentinels.upgrade()?.catch_up(&address, &sentinel).await;
