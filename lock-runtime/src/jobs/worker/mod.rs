@@ -419,7 +419,7 @@ async fn warn_of_refusal(client: &JobClient) {
     {
         tracing::warn!(
             reason = failure.reason,
-            "the worker runs the jobs that are stored, but the server is refused for new ones"
+            "a worker has started, but new jobs would be refused"
         );
     }
 }
