@@ -72,7 +72,7 @@ impl Gate<'_> {
         };
         let mut replicas = 0;
         loop {
-            if let Some(wait) = wait.take().filter(|_| needs_replica) {
+            if needs_replica && let Some(wait) = wait.take() {
                 replicas = wait.count(self.connection, deadline).await?;
             }
             let missing = |view: &View| match view.verdict(self.terms.requires) {
