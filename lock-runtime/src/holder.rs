@@ -53,6 +53,15 @@ impl StoredLock {
     pub(crate) fn is_known(&self) -> bool {
         self.value != Self::UNKNOWN
     }
+
+    /// Returns the owner token if this is known to be the lock's only holder. It is nil for the
+    /// value of another library.
+    pub(crate) fn sole_token(&self) -> Option<Uuid> {
+        if !self.is_known() || is_shared(self.value.as_bytes()) {
+            return None;
+        }
+        Some(Uuid::try_parse(token_of(&self.value)).unwrap_or_default())
+    }
 }
 
 /// A PostgreSQL transaction that is still open although the lease that it is tied to has ended. It

@@ -70,6 +70,7 @@ mod lease;
 #[cfg(feature = "once")]
 mod once;
 mod options;
+mod release;
 mod schedule;
 mod shield;
 pub mod store;

@@ -45,6 +45,7 @@ fn modules_of_folder_have_no_import_cycle() {
     let listed = [
         "acquire",
         "lease",
+        "release",
         "background",
         "jobs",
         "jobs/declare",

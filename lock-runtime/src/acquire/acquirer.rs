@@ -14,7 +14,7 @@ use crate::background::runtime::BackgroundRuntime;
 use crate::background::stalls::Stalls;
 use crate::context::ManagerContext;
 use crate::lease::active_leases::ActiveLeases;
-use crate::lease::release;
+use crate::release::claim::give_up;
 
 /// Acquires locks. A manager has one `Acquirer` for the real clock, and one for each test runtime
 /// with a paused clock.
@@ -31,7 +31,7 @@ impl Acquirer {
     pub(crate) fn new(context: Arc<ManagerContext>, background: Arc<BackgroundRuntime>) -> Arc<Self> {
         context.bind_to_process();
         let queues = Arc::new(WaitQueues::new(&context.capabilities));
-        context.capabilities.releases.start(&background);
+        context.capabilities.outbox.start(&background);
         let active_leases = Arc::new(ActiveLeases::new(context, background, Arc::clone(&queues) as _));
         Arc::new(Self {
             active_leases,
@@ -62,13 +62,9 @@ impl Acquirer {
 
     /// Releases the lock or queue position that the server may still store for an ended call.
     fn give_up(&self, waiter: &Waiter) {
-        let claim = waiter.claim.get();
         if waiter.claim.is_stored() {
             let expiry = waiter.options.lease.expiry_after(Duration::ZERO);
-            release::give_up(&self.active_leases, claim.clone(), expiry);
-        } else if !waiter.claim.is_idle() {
-            // The backend releases a cancelled request, but this thread's next call may come first.
-            self.context().capabilities.releases.claims().record(claim.value.token);
+            give_up(&self.active_leases, waiter.claim.get(), expiry);
         }
     }
 

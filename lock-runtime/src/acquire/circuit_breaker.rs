@@ -14,8 +14,8 @@ use crate::background::join_all::join_all;
 use crate::context::outage::Probes;
 use crate::context::shutdown::ShutdownPhase;
 use crate::lease::active_leases::Begin;
-use crate::lease::release;
 use crate::options::Caller;
+use crate::release::claim::give_up;
 
 /// The size of the first batch of probes. Each probe has a random key. If one of three nodes is
 /// dead, the chance that all probes fail is 1 in 500,000.
@@ -78,7 +78,7 @@ impl Acquirer {
         context.outages.record(keys, &reply, timing.sent, timing.replied);
         match reply {
             Ok(_) => {
-                release::give_up(&self.active_leases, claim, PROBE_TTL);
+                give_up(&self.active_leases, &claim, PROBE_TTL);
                 false
             }
             Err(failure) => failure.is_away(),

@@ -10,18 +10,17 @@ use std::sync::Arc;
 use super::acquirer::Acquirer;
 use super::call::{AcquireCall, Acquisition, Answered};
 use super::grant::{Grant, Timing};
-use super::own_releases::OwnReleases;
 use super::queue::CallId;
 use super::request::{Output, Request};
 use super::time_limits::TimeLimits;
 use super::wait_queues::Queues;
 use super::waiter::{AttemptGuards, FirstAttempt};
 use super::waiter_claim::WaiterClaim;
+use crate::backend::outbox::entries::Earlier;
 use crate::backend::{Acquired, BoxFuture, Claim};
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::key::{Keys, hash};
-use crate::lease::releases_in_flight::ReleaseId;
 use crate::options::ResolvedOptions;
 use crate::telemetry::Telemetry;
 
@@ -37,7 +36,7 @@ pub(super) struct FirstCall<'a> {
     /// False once the call has left the wait queues, or is an [`AcquireCall`].
     is_attempting: bool,
     started: BootInstant,
-    release_in_flight: Option<ReleaseId>,
+    earlier: Earlier,
 }
 
 impl<'a> FirstCall<'a> {
@@ -45,10 +44,6 @@ impl<'a> FirstCall<'a> {
     pub(super) fn begin(acquirer: &'a Arc<Acquirer>, keys: &'a Keys, options: &'a ResolvedOptions) -> Option<Self> {
         let context = acquirer.context();
         if keys.are_several() || !options.outage_above.is_zero() || context.outages.has_failures() {
-            return None;
-        }
-        let (release_in_flight, kept_until) = acquirer.active_leases.releases.of(keys);
-        if kept_until.is_some() {
             return None;
         }
         let hash = hash(keys.first().name());
@@ -73,7 +68,7 @@ impl<'a> FirstCall<'a> {
             id,
             is_attempting: true,
             started,
-            release_in_flight,
+            earlier: acquirer.active_leases.outbox().earlier(keys),
         })
     }
 
@@ -134,7 +129,7 @@ impl<'a> FirstCall<'a> {
             id: self.id,
             claim: self.claim.clone(),
             sent,
-            own_releases: OwnReleases::behind(self.release_in_flight),
+            earlier: self.earlier,
             output,
         };
         Continue(Box::pin(AcquireCall::resume(acquirer, self.keys, options, answered)))

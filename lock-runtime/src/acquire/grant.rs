@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::backend::{Claim, Fences};
 use crate::background::clock::BootInstant;
 use crate::lease::active_leases::ActiveLeases;
-use crate::lease::handle::LeaseHandle;
 use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
 use crate::options::{LeaseOptions, LockMode, ResolvedOptions};
+use crate::release::handle::LeaseHandle;
 use crate::telemetry::Telemetry;
 
 /// The most fencing tokens that one grant reserves: one for its lease, and one for each hand-off.

@@ -114,7 +114,7 @@ fn can_take_over(next: &Waiter, lease: &LeaseInner, budget: &HandOffBudget) -> b
 /// A queue that has no reply yet is about to send a request anyway, and a failing queue must keep
 /// its backoff.
 fn waits_for_release(queue: &Queue) -> bool {
-    matches!(queue.last_reply, LastReply::Granted { .. } | LastReply::Refused(..))
+    matches!(queue.last_reply, LastReply::Granted { .. } | LastReply::Refused { .. })
 }
 
 impl Queues {

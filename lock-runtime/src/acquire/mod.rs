@@ -15,7 +15,6 @@ mod hand_off;
 mod large_results;
 mod long_wait;
 mod multi_key;
-mod own_releases;
 mod polls;
 mod queue;
 mod request;

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use uuid::Uuid;
+
 use super::grant::Timing;
 use crate::backend::OwnerToken;
 use crate::background::clock::BootInstant;
@@ -55,14 +57,26 @@ pub(super) enum LastReply {
         deadline: BootInstant,
         quiet_until: BootInstant,
     },
-    Refused(StoredLock, Timing),
-    /// The request that was sent at this time has failed.
-    Failed {
-        sent: BootInstant,
+    Refused {
+        holder: StoredLock,
+        timing: Timing,
+        /// True if a release of this manager may have been the cause.
+        is_in_doubt: bool,
     },
+    /// The request that was sent at this time has failed.
+    Failed { sent: BootInstant },
 }
 
 impl LastReply {
+    /// Returns the owner token of the lock's only holder, if the reply tells it.
+    pub(super) fn sole_holder(&self) -> Option<Uuid> {
+        match self {
+            Self::Granted { holder, .. } => Some(holder.token),
+            Self::Refused { holder, .. } => holder.sole_token(),
+            Self::None | Self::Failed { .. } => None,
+        }
+    }
+
     pub(super) fn is_failure(&self) -> bool {
         matches!(self, Self::Failed { .. })
     }

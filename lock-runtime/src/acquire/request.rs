@@ -26,11 +26,11 @@ use crate::backend::posted::{InFlight, Success};
 use crate::backend::{AcquireRequest, Acquired, Away, BackendError, BackendResult, Claim};
 use crate::background::clock::BootInstant;
 use crate::background::task::Task;
-use crate::key::{Keys, hash};
+use crate::key::hash;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::posted::Postable;
-use crate::lease::release;
 use crate::options::ResolvedOptions;
+use crate::release::claim::{after_cancelled, give_up};
 
 pub(super) struct Request {
     pub(super) call: CallId,
@@ -89,14 +89,14 @@ pub(super) type Output = Option<(Reply, BootInstant)>;
 /// A request that its call waits for. If this is dropped first, later calls learn of the request.
 struct Running<'a> {
     leases: &'a ActiveLeases,
-    keys: &'a Keys,
+    claim: &'a Claim,
     output: Option<oneshot::Receiver<Output>>,
 }
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         if let Some(output) = self.output.take() {
-            release::after_cancelled(self.leases, self.keys, output.map(drop));
+            after_cancelled(self.leases, self.claim, output.map(drop));
         }
     }
 }
@@ -124,8 +124,7 @@ impl Acquirer {
             Task::Running(output) => (None, Some(output)),
         };
         let leases = &self.active_leases;
-        let keys = &claim.keys;
-        let mut running = Running { leases, keys, output };
+        let mut running = Running { leases, claim, output };
         async move {
             let Some(output) = &mut running.output else {
                 return reply.map(|reply| *reply);
@@ -212,7 +211,7 @@ impl Acquirer {
             .with_call(request.call(), |(claim, _)| claim.record_stored())
             .is_none()
         {
-            release::give_up(&self.active_leases, request.claim.clone(), request.acquire.ttl);
+            give_up(&self.active_leases, &request.claim, request.acquire.ttl);
         }
     }
 }

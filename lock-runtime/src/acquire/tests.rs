@@ -24,10 +24,10 @@ use crate::context::shutdown::ShutdownPhase;
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
-use crate::lease::handle::LeaseHandle;
 use crate::manager::ManagerInner;
 use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, active_leases, failed, lease, ms, unknown, unsent};
 use crate::options::{CallOptions, DEFAULT_TTL};
+use crate::release::handle::LeaseHandle;
 
 /// Longer than every background retry.
 const LONG: Duration = Duration::from_secs(100);
@@ -340,8 +340,9 @@ async fn waiter_retries_if_grant_expires_before_it_is_polled() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_grant_does_not_extend_wait() {
-    let replies = [granted(), BUSY, BUSY].map(|reply| (AT_ONCE, Ok(reply)));
-    let (_backend, manager) = MockBackend::default().acquires(replies).manager();
+    let replies = [granted(), BUSY, BUSY, BUSY].map(|reply| (AT_ONCE, Ok(reply)));
+    let backend = MockBackend::default().releases([(AT_ONCE, Ok(Released::Done))]);
+    let (_backend, manager) = backend.acquires(replies).manager();
     let options = waiting(ms(300)).ttl(ms(100)).never_renew();
     let began = Instant::now();
     let mut call = pin!(acquire(&manager, &options));
@@ -492,9 +493,12 @@ async fn claims_that_failures_have_left_are_no_conflict() {
             let refusals = tokens.clone().map(|token| (ms(40), Ok(refusal(token))));
             let (_backend, manager) = MockBackend::default().acquires(refusals).manager();
             let leases = active_leases(&manager);
-            let claims = leases.context.capabilities.releases.claims();
-            let clock = leases.background.clock;
-            let mut retries = Vec::from_iter(tokens.map(|token| claims.begin_retry(token, clock.now(), clock)));
+            let retry = |token| {
+                let mut claim = crate::manager::mock_backend::claim("a");
+                claim.value.token = token;
+                leases.outbox().add_retried(&claim)
+            };
+            let mut retries = Vec::from_iter(tokens.map(retry));
             retries.retain(|_| has_failed);
             let error = acquire(&manager, &options).await.err().unwrap();
             assert_eq!((error.is_unavailable(), error.is_conflict()), (has_failed, !has_failed));

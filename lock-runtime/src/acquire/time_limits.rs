@@ -36,12 +36,12 @@ pub(super) fn second_attempt_timeout(latency: Duration) -> Duration {
 
 /// The two limits of a call.
 ///
-/// It waits for a *holder* until its deadline, which is fixed when it begins. That is never before
-/// the end of a lock that its own manager keeps for a dropped body. It waits for the
-/// *backend* until an outage has lasted for `wait.backend` or `wait.outage`, but not beyond that
-/// deadline. An outage begins with the first failed request of the call or of its queue, and any
-/// reply ends it. Time in which the call was not polled is no part of it: that is the caller's
-/// delay, not the backend's. That holds for one pause between two replies.
+/// It waits for a *holder* until its deadline, which moves only behind a lock that its own manager
+/// keeps for a stopped body. It waits for the *backend* until an outage has lasted for
+/// `wait.backend` or `wait.outage`, but not beyond that deadline. An outage begins with the first
+/// failed request of the call or of its queue, and any reply ends it. Time in which the call was
+/// not polled is no part of it: that is the caller's delay, not the backend's. That holds for one
+/// pause between two replies.
 ///
 /// A call that may run unlocked then makes a *second attempt*, unless the server is known to be
 /// away and has just turned it down. That is a period and not one request, because a request can
@@ -52,6 +52,8 @@ pub(super) struct TimeLimits {
     pub(super) started: BootInstant,
     /// When the call stops waiting for a holder.
     pub(super) deadline: BootInstant,
+    /// The end of the last kept lock that the call has met.
+    pub(super) kept_until: Option<BootInstant>,
     /// The start of the current outage.
     failing_since: Option<BootInstant>,
     /// When the second attempt has begun.
@@ -94,6 +96,7 @@ impl TimeLimits {
             on_unavailable: options.on_unavailable,
             started,
             deadline: started.plus(wait.holder.unwrap_or_default()),
+            kept_until: None,
             failing_since: None,
             second_attempt: None,
             last_failure: None,
@@ -106,10 +109,14 @@ impl TimeLimits {
     }
 
     /// Moves the deadline behind a lock that is kept until then. A short `wait` begins only then,
-    /// because several repeats may have queued.
+    /// because several repeats may have queued. The deadline moves by at most [`RETRY_PERIOD`], so
+    /// that the call ends although one body after the other is stopped.
     pub(super) fn outlast(&mut self, kept_until: BootInstant) {
-        let wait = self.wait.holder.unwrap_or_default().min(REPLY_GRACE);
-        self.deadline = self.deadline.max(kept_until.plus(wait));
+        let wait = self.wait.holder.unwrap_or_default();
+        let latest = self.started.plus(wait).plus(RETRY_PERIOD);
+        let behind = kept_until.plus(wait.min(REPLY_GRACE));
+        self.deadline = self.deadline.max(behind.min(latest));
+        self.kept_until = Some(kept_until);
     }
 
     /// Returns true if the call has passed its deadline, and waits for a release of its own

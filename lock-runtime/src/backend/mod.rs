@@ -14,21 +14,19 @@
 pub(crate) mod capabilities;
 pub(crate) mod choice;
 pub(crate) mod claim;
-mod cleanup;
 mod error;
 #[cfg(feature = "queue")]
 pub(crate) mod jobs;
 pub(crate) mod lock_store;
 pub(crate) mod memory;
 pub(crate) mod net;
+pub(crate) mod outbox;
 pub(crate) mod posted;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 mod records;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
-pub(crate) mod release_retries;
-mod released_claims;
 mod replies;
 mod requests;
 #[cfg(feature = "once")]
@@ -57,9 +55,9 @@ pub(crate) use self::error::{
     Applied, Away, BackendError, BackendErrorKind, BackendResult, invalid, retry_transient, runtime_ended,
     task_stopped, with_cause,
 };
+use self::outbox::Outbox;
 use self::posted::{InFlight, Post};
 pub(crate) use self::records::{NewRecord, Record, RecordBackend, RecordKind, TimedRecord, TimedRecords};
-use self::release_retries::ReleaseRetries;
 pub(crate) use self::replies::{
     Acquired, BackendFuture, BoxFuture, Fences, REPLY_GRACE, REPLY_TIMEOUT, Refusal, Released, Renewals, Renewed,
     renewed_together,
@@ -225,11 +223,11 @@ pub(crate) struct Capabilities {
     pub(crate) is_in_process: bool,
     /// Overrides [`capabilities::RENEWAL_WINDOW`]: how early a renewal may be sent to join a batch.
     pub(crate) long_renewal_window: Option<Duration>,
-    /// Retries failed releases in the background. A shutdown waits for these retries.
+    /// The releases that have not ended. A shutdown waits for their retries.
     ///
-    /// The backend also gets its background runtime through this field: [`ReleaseRetries::start`]
+    /// The backend also gets its background runtime through this field: [`Outbox::start`]
     /// stores the runtime in a reference that the backend shares.
-    pub(crate) releases: ReleaseRetries,
+    pub(crate) outbox: Outbox,
 }
 
 /// A request to release the lock `name`, whoever holds it.

@@ -242,9 +242,9 @@ mod tests {
     use crate::backend::Released;
     use crate::call::return_type::returns_or_skips;
     use crate::key::Key;
-    use crate::lease::handle::LeaseHandle;
     use crate::manager::LockManager;
     use crate::manager::mock_backend::{MockBackend, lease, ms};
+    use crate::release::handle::LeaseHandle;
 
     static SKIP: CallOptions = CallOptions::skip();
 

@@ -14,9 +14,9 @@ use crate::hold::Hold;
 #[cfg(feature = "queue")]
 use crate::hold::ambient::{Ambient, Invoker};
 use crate::key::{Key, Keys};
-use crate::lease::handle::LeaseHandle;
 use crate::manager::LockManager;
 use crate::options::CallOptions;
+use crate::release::handle::LeaseHandle;
 
 /// The keys, the manager and the options of one attribute. The generated code fills them in.
 pub struct Attribute {

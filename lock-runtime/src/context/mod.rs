@@ -93,7 +93,7 @@ impl ManagerContext {
             wait_for_release: false,
             #[cfg(feature = "queue")]
             queue: job_settings::JobSettings::default(),
-            shutdown: Shutdown::new(capabilities.releases.tasks().clone()),
+            shutdown: Shutdown::new(capabilities.outbox.tasks().clone()),
             capabilities,
             outages: Outages::new(Arc::clone(&backend)),
             backend,

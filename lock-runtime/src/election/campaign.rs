@@ -15,10 +15,10 @@ use crate::error::LockError;
 use crate::fence::Fence;
 use crate::hold::refusals;
 use crate::lease::Lease;
-use crate::lease::handle::LeaseHandle;
-use crate::lease::release::PendingRelease;
 use crate::manager::candidate::{Candidate, until_shutdown};
 use crate::options::{CallOptions, Caller};
+use crate::release::handle::LeaseHandle;
+use crate::release::lease::PendingRelease;
 use crate::sync::Mutex;
 use crate::telemetry::redaction::shown_error;
 

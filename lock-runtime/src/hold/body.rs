@@ -34,10 +34,10 @@ use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
-use crate::lease::handle::LeaseHandle;
 use crate::lease::shield_scope::ShieldToken;
 use crate::lease::state::LeaseInner;
 use crate::options::{CallOptions, OnLost};
+use crate::release::handle::LeaseHandle;
 
 /// How long a call waits for its running commits after its first loss.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,9 +7,9 @@ use crate::context::warnings::FunctionWarning;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::lease::Lease;
-use crate::lease::handle::LeaseHandle;
 use crate::lease::state::LeaseInner;
 use crate::options::{CallOptions, Caller, OnLost};
+use crate::release::handle::LeaseHandle;
 
 /// Fails if an enclosing annotated function would drop the compensation of a call for `key`.
 pub(crate) fn check_can_run(key: &Key) -> Result<(), LockError> {

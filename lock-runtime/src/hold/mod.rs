@@ -25,10 +25,10 @@ use crate::backend::BoxFuture;
 use crate::background::runtime::Elapsed;
 use crate::error::{LockError, LostReason};
 use crate::lease::Lease;
-use crate::lease::handle::LeaseHandle;
 use crate::lease::shield_scope::Scope;
 use crate::lease::state::LeaseInner;
 use crate::options::OnLost;
+use crate::release::handle::LeaseHandle;
 use crate::telemetry::stuck::LONG_WAIT;
 
 /// The leases of one call. Dropping it releases them from the bottom up.

@@ -8,9 +8,9 @@ use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::lease::Lease;
-use crate::lease::handle::LeaseHandle;
 use crate::lease::state::Stop;
 use crate::options::{Caller, LockMode};
+use crate::release::handle::LeaseHandle;
 
 /// Returns the lease of the innermost locked body that encloses the caller. That is the body of an
 /// annotated function or of [`run`](crate::LockRequest::run). If the function has several

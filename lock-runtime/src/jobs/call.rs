@@ -19,8 +19,8 @@ use crate::call::return_type::Fallible;
 use crate::error::LockError;
 use crate::hold::body::Body;
 use crate::job_id::JobId;
-use crate::lease::handle::LeaseHandle;
 use crate::options::check_retry_delay;
+use crate::release::handle::LeaseHandle;
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///

@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use tokio::task::unconstrained;
 use uuid::Uuid;
 
+use crate::backend::outbox::entries::Entries;
 use crate::backend::{Claim, Successor};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::{BackgroundRuntime, boxed};
@@ -14,7 +15,6 @@ use crate::background::task::{Executor, Task};
 use crate::context::ManagerContext;
 use crate::fence::Fence;
 use crate::key::Keys;
-use crate::lease::releases_in_flight::ReleasesInFlight;
 use crate::lease::renewal;
 use crate::lease::state::{HandOffBudget, LeaseInner};
 use crate::lease::timer::LeaseTimer;
@@ -27,9 +27,8 @@ pub(crate) struct ActiveLeases {
     pub(crate) context: Arc<ManagerContext>,
     pub(crate) background: Arc<BackgroundRuntime>,
     executor: Arc<Executor>,
-    pub(super) timer: Arc<LeaseTimer>,
-    pub(crate) releases: Arc<ReleasesInFlight>,
-    pub(super) waiters: Arc<dyn Waiters>,
+    pub(crate) timer: Arc<LeaseTimer>,
+    pub(crate) waiters: Arc<dyn Waiters>,
 }
 
 /// Where a request is polled first. The in-memory backend runs each one at once, and so in order.
@@ -79,9 +78,12 @@ impl ActiveLeases {
             executor: Executor::new(background.handle().clone()),
             background,
             timer: Arc::default(),
-            releases: Arc::default(),
             waiters,
         }
+    }
+
+    pub(crate) fn outbox(&self) -> &Arc<Entries> {
+        self.context.capabilities.outbox.entries()
     }
 
     /// Starts a request, which no caller can delay from then on. A shutdown waits for it.

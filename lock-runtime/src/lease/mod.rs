@@ -1,21 +1,11 @@
 //! The public view of a held lock, or of several locks held together. The module [`state`] defines
-//! the states of a lease, [`renewal`] renews a lease, and [`release`] releases it.
+//! the states of a lease, and [`renewal`] renews it.
 
 pub(crate) mod active_leases;
-pub(crate) mod handle;
 pub(crate) mod posted;
-#[cfg(feature = "once")]
-mod refused_result;
-pub(crate) mod release;
-mod release_each;
-pub(crate) mod releases_in_flight;
-mod releasing;
 pub(crate) mod renewal;
-mod second_release;
 pub(crate) mod shield_scope;
 pub(crate) mod state;
-#[cfg(feature = "once")]
-mod store_result;
 pub(crate) mod timer;
 
 use std::fmt;
@@ -134,7 +124,7 @@ impl Lease {
         Self(lease)
     }
 
-    fn reentered(&self, keys: Keys, mode: LockMode) -> Self {
+    pub(crate) fn reentered(&self, keys: Keys, mode: LockMode) -> Self {
         let lease = self.clone_inner();
         Self(Arc::new(Reentered { lease, keys, mode }))
     }

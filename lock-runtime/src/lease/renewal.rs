@@ -338,7 +338,7 @@ impl Drop for RenewalBatch {
 
 /// Logs who force-released the lock, if anyone did. Call this after the backend has reported that
 /// the lease no longer holds the lock.
-pub(super) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
+pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
     let lease = Arc::clone(lease);
     background.spawn(async move {
         if let Some(admin) = &lease.context.capabilities.admin
@@ -351,7 +351,7 @@ pub(super) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
 
 /// Releases a lease again, because a renewal raced with its release. The renewal may have extended
 /// the lock beyond `hold_at_least`.
-pub(super) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
+pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
     // Without `hold_at_least` there is nothing to undo: the release has deleted the lock, and a
     // renewal never recreates it.
     let Some(first_release) = lease.first_release.clone() else {
@@ -455,7 +455,7 @@ mod tests {
         let count = backend.renewed.lock().unwrap().len();
         assert!((9..=11).contains(&count), "{count}");
         assert_eq!(held.snapshot().validity.loss(), None);
-        drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::lease::release::Until::Answered));
+        drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::release::lease::Until::Answered));
         sleep(SECOND * 10).await;
         assert_eq!(backend.renewed.lock().unwrap().len(), count);
     }
@@ -511,7 +511,7 @@ mod tests {
             sleep(ms(1)).await;
             backend.data_loss.send_modify(|count| *count += 1);
             sleep(ms(99)).await;
-            drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::lease::release::Until::Answered));
+            drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::release::lease::Until::Answered));
             sleep(SECOND * 5).await;
             assert_eq!(backend.released(began), releases);
         }
@@ -527,7 +527,7 @@ mod tests {
         sleep(ms(1)).await;
         backend.data_loss.send_modify(|count| *count += 1);
         sleep(ms(99)).await;
-        drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::lease::release::Until::Answered));
+        drop(active_leases(&manager).release(&held, HoldEnd::Completed, crate::release::lease::Until::Answered));
         sleep(SECOND * 5).await;
         assert_eq!(backend.released(began), [100, 600]);
     }

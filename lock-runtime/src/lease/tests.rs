@@ -8,10 +8,9 @@ use super::*;
 use crate::backend::Released;
 use crate::context::shutdown::ShutdownPhase;
 use crate::hold::body::run;
-use crate::lease::handle::LeaseHandle;
-use crate::lease::releases_in_flight::ReleasesInFlight;
 use crate::manager::mock_backend::{MockBackend, active_leases, lease, ms};
 use crate::options::CallOptions;
+use crate::release::handle::LeaseHandle;
 
 /// Longer than every test.
 const LONG: Duration = Duration::from_secs(600);
@@ -93,21 +92,6 @@ async fn stopped_manager_renews_no_lease() {
     active_leases(&manager).stop();
     sleep(LONG).await;
     assert_eq!(*backend.renewed.lock().unwrap(), []);
-}
-
-#[test]
-fn two_releases_of_one_key_are_tracked_separately() {
-    let releases = Arc::<ReleasesInFlight>::default();
-    let keys = Key::from("k").into();
-    let first = releases.begin(&keys);
-    let (first_id, _) = releases.of(&keys);
-    let second = releases.begin(&keys);
-    assert!(releases.has_up_to(first_id.unwrap(), &keys));
-    drop(first);
-    assert!(!releases.has_up_to(first_id.unwrap(), &keys));
-    assert!(releases.of(&keys).0 > first_id);
-    drop(second);
-    assert_eq!(releases.of(&keys), (None, None));
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,8 +9,8 @@ use crate::backend::result_record::{CachedValue, PendingResult, ResultSpec, unre
 use crate::encoding::RenamedField;
 use crate::error::{LockError, Private, Reentry};
 use crate::key::{Key, Keys};
-use crate::lease::handle::LeaseHandle;
 use crate::options::{CallOptions, MAX_DURATION};
+use crate::release::handle::LeaseHandle;
 use crate::telemetry::redaction::unless_redacted;
 
 impl LockManager {

@@ -14,9 +14,9 @@ use crate::context::shutdown::ShutdownPhase;
 use crate::context::warnings::Warning;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
-use crate::lease::handle::LeaseHandle;
 use crate::manager::LockManager;
 use crate::options::CallOptions;
+use crate::release::handle::LeaseHandle;
 use crate::telemetry;
 
 /// The limits of the delay before a retry, after a request has failed, for example with

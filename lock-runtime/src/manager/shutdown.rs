@@ -12,8 +12,8 @@ use crate::context::shutdown::{
     ShutdownPhase,
 };
 use crate::error::LostReason;
-use crate::lease::release::Until;
 use crate::options::Caller;
+use crate::release::lease::Until;
 use crate::telemetry::metrics::HoldEnd;
 
 pub(crate) async fn run(manager: &Arc<ManagerInner>, grace: Duration) {
@@ -63,7 +63,7 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     enter(&manager, ShutdownPhase::Cleanup);
     release_leases(&manager, Caller::InBody);
     let _ = timeout_at(began + LAST_DELETION_AFTER, shutdown.tasks_finished()).await;
-    manager.context.capabilities.releases.last_call();
+    manager.context.capabilities.outbox.last_call();
     let _ = timeout_at(began + COMPENSATION_TIMEOUT, shutdown.tasks_finished()).await;
 
     enter(&manager, ShutdownPhase::Closed);

@@ -512,6 +512,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) caller: Caller,
     /// True if the call has `once`, so it accepts a cached result instead of the lock.
     pub(crate) accepts_result: bool,
+    /// True if a conflict is no error: the call is skipped, or runs without its lock.
+    pub(crate) acts_on_conflict: bool,
     /// True if the call has `permits`, even if its one permit is taken as an exclusive lock.
     pub(crate) wants_permit: bool,
     /// True if the backend is in this process. It has no outages, and loses no notification.
@@ -705,6 +707,10 @@ impl ResolvedOptions {
             caller: Caller::Outside,
             accepts_result: false,
             wants_permit: options.permits.is_some(),
+            acts_on_conflict: matches!(
+                options.on_conflict,
+                OnConflict::Skip | OnConflict::Retry(OnTimeout::Skip | OnTimeout::Run)
+            ),
             is_in_process: false,
         })
     }

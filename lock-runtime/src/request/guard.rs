@@ -6,9 +6,9 @@ use crate::error::LockError;
 use crate::fence::Fence;
 use crate::hold::ambient;
 use crate::lease::Lease;
-use crate::lease::handle::LeaseHandle;
-use crate::lease::release::ReleaseOutcome;
 use crate::lease::shield_scope::ShieldToken;
+use crate::release::handle::LeaseHandle;
+use crate::release::lease::ReleaseOutcome;
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
 ///

@@ -46,9 +46,9 @@ use crate::error::{LockError, LostReason};
 use crate::hold::Hold;
 use crate::hold::body::Body;
 use crate::hold::refusals::may_have_stopped_run;
-use crate::lease::handle::LeaseHandle;
 use crate::manager::candidate::{Candidate, until_shutdown};
 use crate::options::{CallOptions, Caller, STANDBY_INTERVAL, check_retry_delay};
+use crate::release::handle::LeaseHandle;
 
 /// The limits of the interval at which a replica polls for the lock, unless it will be told when
 /// the holder is done.

@@ -41,7 +41,10 @@ struct PolledQueue {
 impl AcquireCall<'_> {
     pub(super) async fn ask(&mut self) -> Result<State, LockError> {
         let sent = self.now();
-        self.own_releases.begin_request(&self.acquirer.active_leases, self.keys);
+        // Releases that begin after the call's wait must not keep it asking.
+        if !self.limits.waits_for_own_release() {
+            self.earlier = self.acquirer.active_leases.outbox().earlier(self.keys);
+        }
         let outgoing = match self.with(|queues| self.start_request(queues, sent))? {
             Start::HandedOff(grant) => return Ok(State::Granted(grant)),
             Start::Send(outgoing) => outgoing,
@@ -61,9 +64,9 @@ impl AcquireCall<'_> {
         request.may_be_interrupted = self.limits.may_excuse_pause();
         request.acquire.waited = outgoing.waited;
         request.acquire.queue = self.position.as_ref().map(|position| position.request);
-        // A store pauses for a part of `max_wait`, to give other processes a turn. Behind a dropped
+        // A store pauses for a part of `max_wait`, to give other processes a turn. Behind a stopped
         // body, the call may have no time left for that, and would be refused a free lock.
-        if self.own_releases.kept_until.is_some() {
+        if self.limits.kept_until.is_some() {
             request.acquire.max_wait = request.acquire.max_wait.min(self.limits.deadline.since(sent));
         }
         request.contended.clone_from(&self.contended.keys);

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::{AcquireCall, State};
 use crate::acquire::grant::{Grant, Timing};
-use crate::acquire::own_releases::is_released;
 use crate::acquire::polls::MAX_POLL_INTERVAL;
 use crate::acquire::queue::LastReply;
 use crate::acquire::wait_queues::Queues;
@@ -80,12 +79,15 @@ impl AcquireCall<'_> {
         if let Some(grant) = status.handed_off {
             return Ok(State::Granted(grant));
         }
+        let mut is_kept = false;
         if let Some(queue) = &status.queue {
             self.share_outage(queue, now);
+            is_kept = self.outlast_kept_lock(&self.keys.all()[queue.key_index], queue.last_reply.sole_holder());
         }
         match decide(self.duty(&status, now), self.limits.deadline, now) {
             Next::Ask => Ok(State::Asking),
             Next::SleepUntil(until) => Ok(State::Sleeping { until }),
+            Next::TimeOut if is_kept => Ok(State::Asking),
             Next::TimeOut => match status.queue.and_then(|queue| self.recent_conflict(queue)) {
                 Some(conflict) => Err(conflict),
                 None => Ok(State::Asking),
@@ -124,7 +126,7 @@ impl AcquireCall<'_> {
                 self.limits.join_outage(sent);
                 self.skip_wait_for_long_outage(now);
             }
-            LastReply::None | LastReply::Granted { .. } | LastReply::Refused(..) => self.limits.end_outage(),
+            LastReply::None | LastReply::Granted { .. } | LastReply::Refused { .. } => self.limits.end_outage(),
         }
         if !queue.polls {
             self.failing = None;
@@ -145,7 +147,7 @@ impl AcquireCall<'_> {
         }
         let at = match queue.last_reply {
             LastReply::Granted { quiet_until, .. } => self.next_request.max(quiet_until),
-            LastReply::None | LastReply::Refused(..) | LastReply::Failed { .. } => self.next_request,
+            LastReply::None | LastReply::Refused { .. } | LastReply::Failed { .. } => self.next_request,
         };
         if self.limits.waits_for_own_release() {
             Duty::Retry { at }
@@ -165,7 +167,7 @@ impl AcquireCall<'_> {
         // This call cannot rely on the first waiter to detect an outage: that waiter may have a
         // longer timeout, or be cancelled. So send a request if the next reply is overdue.
         let heard = match last_reply {
-            LastReply::Refused(_, timing) => timing.replied,
+            LastReply::Refused { timing, .. } => timing.replied,
             LastReply::Granted { quiet_until, .. } => *quiet_until,
             LastReply::None | LastReply::Failed { .. } => self.limits.started,
         };
@@ -180,13 +182,9 @@ impl AcquireCall<'_> {
 
     /// Returns a conflict if another call held the lock recently, while this call was waiting.
     fn recent_conflict(&self, queue: QueueStatus) -> Option<LockError> {
-        // The holder may be a dropped body, whose time ends with this call's.
-        if queue.polls && self.own_releases.kept_until.is_some() {
-            return None;
-        }
         let (holder, timing) = match queue.last_reply {
-            LastReply::Refused(holder, _) if is_released(&holder, &self.acquirer.active_leases) => return None,
-            LastReply::Refused(holder, timing) => (holder, timing),
+            LastReply::Refused { is_in_doubt: true, .. } => return None,
+            LastReply::Refused { holder, timing, .. } => (holder, timing),
             LastReply::Granted {
                 holder, at, deadline, ..
             } => {
@@ -199,7 +197,8 @@ impl AcquireCall<'_> {
             LastReply::None | LastReply::Failed { .. } => return None,
         };
         let age = self.now().since(timing.replied);
-        if timing.sent < self.limits.started || age > MAX_REFUSAL_AGE {
+        let oldest = self.limits.kept_until.unwrap_or(self.limits.started);
+        if timing.sent < oldest || age > MAX_REFUSAL_AGE {
             return None;
         }
         Some(self.conflict(Some(StoredLock {

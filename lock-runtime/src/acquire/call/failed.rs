@@ -81,7 +81,7 @@ impl AcquireCall<'_> {
         })?;
         self.position = None;
         if let Some(claim) = replaced {
-            self.release(claim);
+            self.release(&claim);
         }
         Ok(())
     }

@@ -57,12 +57,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use uuid::Uuid;
 
 use super::acquirer::Acquirer;
 use super::contended_keys::ContendedKeys;
 use super::deadlock::Cycle;
 use super::grant::{Grant, Timing};
-use super::own_releases::OwnReleases;
 use super::polls::Polls;
 use super::queue::CallId;
 use super::request::{Failure, Output};
@@ -72,14 +72,15 @@ use super::unlocked::Unlocked;
 use super::wait_queues::Queues;
 use super::waiter::Waiter;
 use super::waiter_claim::WaiterClaim;
+use crate::backend::outbox::entries::Earlier;
 use crate::backend::{BoxFuture, Claim, Refusal};
 use crate::background::clock::BootInstant;
 use crate::context::outage::log::FailureGuard;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
-use crate::lease::handle::LeaseHandle;
-use crate::lease::release;
 use crate::options::{OnUnavailable, ResolvedOptions};
+use crate::release::claim::give_up;
+use crate::release::handle::LeaseHandle;
 use crate::telemetry::Telemetry;
 
 /// One call that wants a lease. Dropping it removes it from its queue, and releases its claim.
@@ -101,7 +102,8 @@ pub(super) struct AcquireCall<'a> {
     /// `Some` if the call's last request asked for a position in the server's wait queue.
     position: Option<Box<ServerPosition>>,
     contended: ContendedKeys,
-    own_releases: OwnReleases,
+    /// The releases that the call's last request may have overtaken.
+    earlier: Earlier,
     /// Counts the call in the outage log while its requests fail.
     failing: Option<FailureGuard>,
     /// Warns of a long wait, and detects a deadlock. It runs only while the call is `Sleeping`.
@@ -132,7 +134,7 @@ pub(super) struct Answered {
     pub(super) id: CallId,
     pub(super) claim: Claim,
     pub(super) sent: BootInstant,
-    pub(super) own_releases: OwnReleases,
+    pub(super) earlier: Earlier,
     pub(super) output: Output,
 }
 
@@ -181,7 +183,8 @@ impl<'a> AcquireCall<'a> {
         first: Answered,
     ) -> impl Future<Output = Result<Acquisition, LockError>> {
         let mut call = Self::new(acquirer, keys, options, first.sent);
-        (call.id, call.own_releases) = (first.id, first.own_releases);
+        call.id = first.id;
+        call.earlier = first.earlier;
         async move {
             call.changed = call.with(|queues| Some(Arc::clone(&queues.waiters.get(&call.id)?.changed)))?;
             let state = call.receive(first.claim, false, first.sent, first.output)?;
@@ -202,7 +205,7 @@ impl<'a> AcquireCall<'a> {
             polls: Polls::new(),
             position: None,
             contended: ContendedKeys::default(),
-            own_releases: OwnReleases::default(),
+            earlier: Earlier::default(),
             failing: None,
             long_wait: None,
         }
@@ -243,10 +246,6 @@ impl<'a> AcquireCall<'a> {
         let claim = WaiterClaim::new(self.new_claim());
         let waiter = Waiter::new(claim, self.options, now, context.shutdown.task_token());
         self.changed = Arc::clone(&waiter.changed);
-        self.own_releases = OwnReleases::of(&self.acquirer.active_leases, self.keys);
-        if let Some(kept_until) = self.own_releases.kept_until {
-            self.limits.outlast(kept_until);
-        }
         self.id = self.acquirer.queues.with(|queues| queues.insert(waiter));
         // Check this after the insert, so that a shutdown that begins now cannot miss the call.
         if context.is_closed_to(self.options.caller) {
@@ -260,9 +259,19 @@ impl<'a> AcquireCall<'a> {
     }
 
     /// Releases a stored claim that the call has replaced.
-    fn release(&self, replaced: Claim) {
+    fn release(&self, replaced: &Claim) {
         let expiry = self.options.lease.expiry_after(Duration::ZERO);
-        release::give_up(&self.acquirer.active_leases, replaced, expiry);
+        give_up(&self.acquirer.active_leases, replaced, expiry);
+    }
+
+    /// Waits out the lock `key` if this manager keeps it for a stopped body, which may be `holder`.
+    /// Returns true if so.
+    fn outlast_kept_lock(&mut self, key: &Key, holder: Option<Uuid>) -> bool {
+        let kept_until = self.acquirer.active_leases.outbox().kept_until(key, holder);
+        if let Some(kept_until) = kept_until {
+            self.limits.outlast(kept_until);
+        }
+        kept_until.is_some()
     }
 
     /// Like `WaitQueues::with`. `change` returns `None` if a shutdown has removed the call.

@@ -9,10 +9,12 @@ use crate::acquire::polls::OnServer;
 use crate::acquire::queue::{LastReply, QueueName};
 use crate::acquire::time_limits::AfterFailure;
 use crate::acquire::wait_queues::Queues;
+use crate::backend::outbox::entries::Stage;
 use crate::backend::{Away, BackendError, Claim, Refusal, WaitsFor};
 use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::key::Key;
+use crate::release::claim::release_kept;
 
 /// All that decides how a refused call goes on.
 #[derive(Debug, Clone, Copy)]
@@ -75,23 +77,28 @@ struct Queued {
     may_sleep: bool,
 }
 
-impl AcquireCall<'_> {
+impl<'a> AcquireCall<'a> {
     pub(super) fn wait_or_give_up(&mut self, refusal: &Refusal, timing: Timing) -> Result<State, LockError> {
         self.limits.record_refusal();
-        self.own_releases
-            .hurry(refusal, &self.acquirer.active_leases, timing.replied);
+        let own_release = self.find_own_release(refusal);
         self.contended.record(refusal, timing.latency(), timing.replied);
         if let Some(position) = &mut self.position {
             position.record_refusal(refusal, &mut self.polls);
         }
         // A random token can take a system call, which must not run under the mutex.
         let new_claim = self.new_claim();
-        let queued = self.with(|queues| self.queue_behind_holder(queues, refusal, timing, new_claim))?;
+        let is_in_doubt = own_release.is_some();
+        let last_reply = |holder| LastReply::Refused {
+            holder,
+            timing,
+            is_in_doubt,
+        };
+        let queued = self.with(|queues| self.queue_behind_holder(queues, refusal, last_reply, new_claim))?;
         if queued.keeps == Keeps::Nothing {
             self.position = None;
         }
         if let Some(claim) = queued.replaced {
-            self.release(claim);
+            self.release(&claim);
         }
         let holder = queued.holder;
         let context = self.acquirer.context();
@@ -103,9 +110,12 @@ impl AcquireCall<'_> {
             &self.telemetry,
         );
         if timing.replied >= self.limits.deadline {
-            return self.after_last_refusal(refusal, holder, timing);
+            return match own_release {
+                None => Err(self.conflict(Some(holder))),
+                Some(stage) => self.outwait_own_release(stage, holder, timing),
+            };
         }
-        // A call that waits for no holder has time left only behind a dropped body.
+        // A call that waits for no holder has time left only behind a stopped body.
         if self.options.wait.holder.is_none() {
             self.next_request = self.limits.deadline;
             return Ok(State::Checking);
@@ -135,13 +145,26 @@ impl AcquireCall<'_> {
         Ok(State::Checking)
     }
 
+    /// Returns how far a release of this manager has come that may be the cause of `refusal`.
+    fn find_own_release(&mut self, refusal: &Refusal) -> Option<Stage> {
+        let leases = &self.acquirer.active_leases;
+        release_kept(leases, self.keys);
+        let unknown = refusal.holders.is_empty().then(|| StoredLock::unknown(None));
+        let holders = unknown.as_ref().map_or(&refusal.holders[..], std::slice::from_ref);
+        for holder in holders {
+            self.outlast_kept_lock(self.key_of(holder), holder.sole_token());
+        }
+        let now = self.now();
+        leases.outbox().explain(self.keys, holders, &mut self.earlier, now)
+    }
+
     /// Records the refusal, and moves a call that waits to the queue of the held key. The call
     /// continues with `new_claim`, unless it keeps its position.
     fn queue_behind_holder(
         &self,
         queues: &mut Queues,
         refusal: &Refusal,
-        timing: Timing,
+        last_reply: impl FnOnce(StoredLock) -> LastReply,
         new_claim: Claim,
     ) -> Option<Queued> {
         let queue_key = queues.waiters.get(&self.id)?.queue_key();
@@ -150,7 +173,7 @@ impl AcquireCall<'_> {
         if self.options.wait.holder.is_some() {
             queues.move_with_followers(self.id, &QueueName::new(self.key_of(&holder), self.options));
         }
-        queues.record(self.id, LastReply::Refused(holder.clone(), timing), 0);
+        queues.record(self.id, last_reply(holder.clone()), 0);
 
         let (waiter, queue) = queues.get_mut(self.id)?;
         let (keeps, asks) = decide(Situation {
@@ -174,32 +197,23 @@ impl AcquireCall<'_> {
         })
     }
 
-    fn key_of(&self, holder: &StoredLock) -> &Key {
+    fn key_of(&self, holder: &StoredLock) -> &'a Key {
         self.keys.all().get(holder.key_index).unwrap_or(self.keys.first())
     }
 
-    /// Returns the conflict, unless the call may have met a release of its own manager.
-    fn after_last_refusal(
-        &mut self,
-        refusal: &Refusal,
-        holder: StoredLock,
-        timing: Timing,
-    ) -> Result<State, LockError> {
-        if !self.own_releases.may_explain(refusal, &self.acquirer.active_leases) {
-            return Err(self.conflict(Some(holder)));
-        }
-        let reason = "the server has not confirmed this process's earlier release of the lock; try again shortly";
-        let is_new = self.own_releases.is_newer_than(timing.sent.minus(self.reply_grace()));
+    /// Asks again although the call's wait is over, for as long as its limits allow.
+    fn outwait_own_release(&mut self, stage: Stage, holder: StoredLock, timing: Timing) -> Result<State, LockError> {
         let paused_since = |time| self.acquirer.stalls.total(time, timing.replied);
-        match self.limits.after_own_release(timing, self.reply_grace(), paused_since) {
-            // Nobody holds the lock, so a conflict would let a `"skip"` call pass for done.
-            AfterFailure::ReturnConflict | AfterFailure::ReturnFailure if self.own_releases.is_retried => {
-                self.retry_or_return(AfterFailure::ReturnFailure, BackendError::transient(Away::No, reason))
+        let next = match self.limits.after_own_release(timing, self.reply_grace(), paused_since) {
+            // Nobody works under the lock, so a conflict would let a `"skip"` call pass for done.
+            AfterFailure::ReturnConflict if stage == Stage::Retried || self.options.acts_on_conflict => {
+                AfterFailure::ReturnFailure
             }
-            AfterFailure::ReturnConflict => Err(self.conflict(Some(holder))),
-            AfterFailure::ReturnFailure if is_new => Err(self.conflict(Some(holder))),
-            next => self.retry_or_return(next, BackendError::transient(Away::No, reason)),
-        }
+            AfterFailure::ReturnConflict => return Err(self.conflict(Some(holder))),
+            next => next,
+        };
+        let reason = "the server has not confirmed this process's earlier release of the lock; try again shortly";
+        self.retry_or_return(next, BackendError::transient(Away::No, reason))
     }
 }
 

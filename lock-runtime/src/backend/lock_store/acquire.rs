@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use super::client::{no_reply, panicked, value_key};
 use super::key_state::{KeyState, Shared};
 use super::release::Release;
-use crate::backend::release_retries::{LateRequest, Target};
+use crate::backend::outbox::{LateRequest, Target};
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released, StoredLock, deadline,
 };
@@ -102,9 +102,9 @@ impl Acquire {
         // The previous holder may have stored its result since the first read.
         if let Some(result) = self.result().await.transpose() {
             // A failed release is retried in the background.
-            let releases = &self.shared.releases;
+            let outbox = &self.shared.outbox;
             let send = self.begin_release().sender();
-            drop(releases.release(AfterRelease::Nothing, self.target(), send).await);
+            drop(outbox.release(AfterRelease::Nothing, self.target(), send).await);
             return Ok(Acquired::Cached(result?));
         }
         key.turn.lock().record_grant(requested);
@@ -198,10 +198,7 @@ impl Drop for CleanupGuard<'_> {
                 LateRequest::Possible
             }
         };
-        acquire
-            .shared
-            .releases
-            .give_up(acquire.target(), late, release.sender());
+        acquire.shared.outbox.give_up(acquire.target(), late, release.sender());
     }
 }
 
@@ -231,9 +228,6 @@ async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Relea
 async fn release_late_grant(task: Task, acquire: Arc<Acquire>) {
     if let Ok(Ok(Acquired::Granted { .. })) = task.await {
         let send = acquire.begin_release().sender();
-        acquire
-            .shared
-            .releases
-            .give_up(acquire.target(), LateRequest::None, send);
+        acquire.shared.outbox.give_up(acquire.target(), LateRequest::None, send);
     }
 }

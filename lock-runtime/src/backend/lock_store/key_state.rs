@@ -7,7 +7,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use super::client::Client;
 use super::fairness::Turn;
-use crate::backend::release_retries::ReleaseRetries;
+use crate::backend::outbox::Outbox;
 use crate::backend::wake_subscribers::Notifier;
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
@@ -15,7 +15,7 @@ use crate::sync::Mutex;
 
 pub(super) struct Shared {
     pub(super) client: Client,
-    pub(super) releases: ReleaseRetries,
+    pub(super) outbox: Outbox,
     pub(super) keys: KeyStates,
     /// Keeps the state of recently acquired keys alive, so that their fairness data (`Turn`)
     /// survives between calls.

@@ -27,7 +27,7 @@ use self::key_state::{KeyStates, Shared};
 use self::release::Release;
 use self::thread::StoreThread;
 use super::net::settings::BackendSettings;
-use super::release_retries::{ReleaseRetries, Target};
+use super::outbox::{Outbox, Target};
 use super::wake_subscribers::Notifier;
 use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
@@ -69,7 +69,7 @@ impl LockStoreBackend {
         })?;
         let runtime = RuntimeRef::default();
         Ok(Self(Arc::new(Shared {
-            releases: ReleaseRetries::new(runtime.clone()),
+            outbox: Outbox::new(runtime.clone()),
             client: Client { store, thread, runtime },
             keys: KeyStates::default(),
             recent_keys: Mutex::default(),
@@ -124,7 +124,7 @@ impl Backend for LockStoreBackend {
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             has_single_keys_only: !self.0.client.store.orders_fences_across_keys(),
-            releases: self.0.releases.clone(),
+            outbox: self.0.outbox.clone(),
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
             records: Some(Arc::clone(&self) as _),
@@ -151,7 +151,7 @@ impl Backend for LockStoreBackend {
         let release = Release::begin(&self.0, self.0.keys.get(claim.name()), claim.value.text().into());
         Box::pin(
             self.0
-                .releases
+                .outbox
                 .release(request.after, Target::anonymous(ttl), release.sender()),
         )
     }

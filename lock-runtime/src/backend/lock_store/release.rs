@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::key_state::{KeyState, ReleaseState, Shared};
-use crate::backend::release_retries::SendRelease;
+use crate::backend::outbox::SendRelease;
 use crate::backend::{AfterRelease, BackendResult, REPLY_TIMEOUT, Released};
 use crate::store::{Ownership, StoreError};
 

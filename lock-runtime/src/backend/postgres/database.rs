@@ -11,7 +11,7 @@ use super::connector::Connector;
 use super::lock_requests::Request;
 use super::pool::{Kind, Pool};
 use crate::backend::REPLY_TIMEOUT;
-use crate::backend::release_retries::ReleaseRetries;
+use crate::backend::outbox::Outbox;
 
 /// Limits the acquires in flight, so that renewals and releases never queue behind more than this
 /// many requests.
@@ -23,7 +23,7 @@ pub(super) struct Database {
     pub(super) acquires: Semaphore,
     /// The task that runs `LISTEN`. The first subscription starts it.
     pub(super) listener: OnceLock<AbortOnDropHandle<()>>,
-    pub(super) releases: ReleaseRetries,
+    pub(super) outbox: Outbox,
     created: Instant,
     /// When expired rows may next be deleted, in minutes since `created`.
     next_sweep_minute: AtomicU64,
@@ -36,7 +36,7 @@ impl Database {
         Self {
             pool: Arc::new(Pool::new(&connector)),
             acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
-            releases: ReleaseRetries::new(connector.background.clone()),
+            outbox: Outbox::new(connector.background.clone()),
             connector,
             listener: OnceLock::new(),
             created: Instant::now(),

@@ -59,10 +59,10 @@ use self::hosts::Hosts;
 use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
 use self::pool::{Kind, PendingReply};
 use self::statements::Encoded;
-use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::net::credentials::Credentials;
 use crate::backend::net::settings::BackendSettings;
-use crate::backend::release_retries::ReleaseRetries;
+use crate::backend::outbox::Outbox;
+use crate::backend::outbox::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
     BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordBackend,
@@ -252,8 +252,8 @@ impl PostgresBackend {
 impl Server for PostgresBackend {
     type Request = PendingReply;
 
-    fn releases(&self) -> &ReleaseRetries {
-        &self.database.releases
+    fn outbox(&self) -> &Outbox {
+        &self.database.outbox
     }
 
     fn send_release(
@@ -292,7 +292,7 @@ impl Backend for PostgresBackend {
             #[cfg(feature = "queue")]
             jobs: Some(Arc::new(jobs::PostgresJobBackend::new(&self.database, namespace))),
             results: Some(Arc::clone(&self) as _),
-            releases: self.database.releases.clone(),
+            outbox: self.database.outbox.clone(),
             records: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,

@@ -15,7 +15,7 @@ use super::master::terms::{Requires, Stake, Terms};
 use super::scripts::{ACQUIRE, ACQUIRE_FOR_JOB, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE};
 use super::topology::unsplit;
 use super::{RedisBackend, millis, reply};
-use crate::backend::cleanup::{self, AcquireGuard};
+use crate::backend::outbox::cleanup::{self, AcquireGuard};
 use crate::backend::posted::{Post, Success};
 use crate::backend::redis::client::error::is_forbidden;
 use crate::backend::{

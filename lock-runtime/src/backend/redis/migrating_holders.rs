@@ -15,7 +15,7 @@ use super::key_names::KeyNames;
 use super::release::{Wake, release_script, remaining_ms};
 use super::scripts::{EXTEND_SHARED, SET_HOLDER_EXPIRY};
 use super::{RedisBackend, millis, reply};
-use crate::backend::release_retries::{LateRequest, Target};
+use crate::backend::outbox::{LateRequest, Target};
 use crate::backend::{AfterRelease, Away, BackendError, BackendResult, BoxFuture, Claim, Released, Renewed};
 use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
@@ -134,7 +134,7 @@ impl RedisBackend {
             })
         };
         self.0
-            .releases
+            .outbox
             .give_up(Target::anonymous(remaining), LateRequest::None, send);
     }
 }

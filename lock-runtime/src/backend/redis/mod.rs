@@ -68,11 +68,11 @@ use self::topology::Topology;
 use self::topology::cluster::Cluster;
 use self::topology::sentinel::SentinelLocator;
 use crate::backend::net::settings::BackendSettings;
+use crate::backend::outbox::{Outbox, cleanup};
 use crate::backend::posted::{InFlight, Post};
-use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{
     AcquireRequest, Acquired, Away, Backend, BackendError, BackendFuture, BackendResult, BoxFuture, Capabilities,
-    Claim, Release, Released, Renewals, Renewed, SubscribeTo, Subscription, cleanup, renewed_together, retry_transient,
+    Claim, Release, Released, Renewals, Renewed, SubscribeTo, Subscription, renewed_together, retry_transient,
 };
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -95,7 +95,7 @@ struct RedisShared {
     /// The key of the fencing token stream. Unused if each hash slot has its own stream.
     fence_stream: Arc<str>,
     background: RuntimeRef,
-    releases: ReleaseRetries,
+    outbox: Outbox,
     has_warned_of_wait_queue: AtomicBool,
 }
 
@@ -184,7 +184,7 @@ impl RedisBackend {
             data_loss_epoch,
             turns_for_pollers: settings.turns_for_pollers.unwrap_or(namespace.is_empty()),
             fence_stream: KeyNames::new(&namespace).fences("").into(),
-            releases: ReleaseRetries::new(background.clone()),
+            outbox: Outbox::new(background.clone()),
             has_warned_of_wait_queue: AtomicBool::new(false),
             background,
             namespace,
@@ -202,7 +202,7 @@ impl RedisBackend {
             turns_for_pollers: shared.turns_for_pollers,
             fence_stream: KeyNames::new(namespace).fences("").into(),
             background: shared.background.clone(),
-            releases: shared.releases.clone(),
+            outbox: shared.outbox.clone(),
             has_warned_of_wait_queue: AtomicBool::new(false),
         }))
     }
@@ -291,7 +291,7 @@ impl Backend for RedisBackend {
             ))),
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
-            releases: self.0.releases.clone(),
+            outbox: self.0.outbox.clone(),
             records: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,

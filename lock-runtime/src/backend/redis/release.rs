@@ -13,9 +13,9 @@ use super::master::script_call::ScriptCall;
 use super::master::terms::Terms;
 use super::scripts::{RELEASE, RELEASE_BATCH, RELEASE_WITHOUT_QUEUE};
 use super::{RedisBackend, micros, millis, reply, unless_forbidden};
-use crate::backend::cleanup::Server;
+use crate::backend::outbox::Outbox;
+use crate::backend::outbox::cleanup::Server;
 use crate::backend::posted::{Post, Success};
-use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::written::Written;
 use crate::backend::{
     AfterRelease, Applied, BackendFuture, BackendResult, BoxFuture, Claim, POSITION_TTL, REPLY_TIMEOUT, Release,
@@ -35,8 +35,8 @@ pub(super) enum Wake {
 impl Server for RedisBackend {
     type Request = Link;
 
-    fn releases(&self) -> &ReleaseRetries {
-        &self.0.releases
+    fn outbox(&self) -> &Outbox {
+        &self.0.outbox
     }
 
     async fn send_release(&self, claim: &Claim, mut release: Release, timeout: Duration) -> BackendResult<Released> {

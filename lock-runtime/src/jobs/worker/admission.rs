@@ -35,10 +35,10 @@ use crate::job_id::JobId;
 use crate::jobs::declare::run::{RunReport, Runner};
 use crate::key::Key;
 use crate::lease::Lease;
-use crate::lease::handle::LeaseHandle;
 use crate::lease::state::{LeaseInner, Stop};
 use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller, LeaseOptions, OnLost};
+use crate::release::handle::LeaseHandle;
 use crate::sync::Mutex;
 use crate::telemetry::stuck::LONG_WAIT;
 

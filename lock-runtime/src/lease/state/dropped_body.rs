@@ -10,8 +10,8 @@ use crate::options::LockMode;
 
 /// Each caller that gives up in its body leaves the lock unused for this long. A longer time would
 /// starve an overloaded key.
-const SHORTEST: Duration = Duration::from_millis(100);
-const LONGEST: Duration = Duration::from_secs(2);
+const SHORTEST_KEPT: Duration = Duration::from_millis(100);
+pub(crate) const LONGEST_KEPT: Duration = Duration::from_secs(2);
 
 impl LeaseInner {
     /// Records that a body was dropped after it `ran_for` this long. Only an exclusive lock orders
@@ -30,7 +30,7 @@ impl LeaseInner {
 
 /// Returns how long the lock stays held. A slow body suggests a slow database.
 fn keep_time(ran_for: Duration, ttl: Duration) -> Duration {
-    ran_for.clamp(SHORTEST, LONGEST).min(ttl)
+    ran_for.clamp(SHORTEST_KEPT, LONGEST_KEPT).min(ttl)
 }
 
 #[cfg(test)]

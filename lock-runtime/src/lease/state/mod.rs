@@ -25,6 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+pub(crate) use self::dropped_body::LONGEST_KEPT;
 use self::lifecycle::{Event, Lifecycle, Loss, Phase};
 pub(crate) use self::new_lease::{HandOffBudget, NewLease, deadline, next_renewal};
 use self::renewals::Renewal;

@@ -156,7 +156,7 @@ impl QuorumServers {
             data_loss_epoch: Arc::clone(&self.data_loss_epoch),
             background: self.background.clone(),
             claims: Default::default(),
-            releases: self.releases.clone(),
+            outbox: self.outbox.clone(),
             proposals: FenceProposals::new(Clock::Real),
         }
     }

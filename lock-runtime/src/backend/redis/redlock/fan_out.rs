@@ -32,7 +32,7 @@ impl<T: Send + 'static> FanOut<T> {
         Self {
             in_flight: (0..servers.members.len()).map(request).collect(),
             background: Arc::clone(background),
-            tasks: servers.releases.tasks().clone(),
+            tasks: servers.outbox.tasks().clone(),
         }
     }
 

@@ -81,11 +81,11 @@ use self::restart_guard::RestartGuard;
 use self::servers::{Health, QuorumServers};
 use self::subscription::QuorumSubscription;
 use crate::backend::net::settings::BackendSettings;
+use crate::backend::outbox::Outbox;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::endpoint::Endpoint;
 use crate::backend::redis::client::url::{self, endpoint};
 use crate::backend::redis::topology::is_fatal;
-use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::wake_subscribers::Notifier;
 use crate::backend::{
     AcquireRequest, Acquired, Applied, Away, Backend, BackendError, BackendErrorKind, BackendFuture, BoxFuture,
@@ -166,7 +166,7 @@ impl RedlockBackend {
             health,
             data_loss_epoch,
             claims: Default::default(),
-            releases: ReleaseRetries::new(background.clone()),
+            outbox: Outbox::new(background.clone()),
             proposals: FenceProposals::new(clock),
             background,
         })))
@@ -178,7 +178,7 @@ impl Backend for RedlockBackend {
     /// independent and cannot keep that data consistent.
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
-            releases: self.0.releases.clone(),
+            outbox: self.0.outbox.clone(),
             admin: Some(self),
             ..Capabilities::default()
         }

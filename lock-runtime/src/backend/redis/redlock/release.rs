@@ -9,8 +9,8 @@ use super::quorum::ReleaseCount;
 use super::server_requests::release_vote_script;
 use super::servers::QuorumServers;
 use super::votes_in_flight::{PendingClaim, VoteRequest};
+use crate::backend::outbox::{LateRequest, SendRelease, Target};
 use crate::backend::redis::release::Wake;
-use crate::backend::release_retries::{LateRequest, SendRelease, Target};
 use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, Released};
 use crate::background::thread_exit;
 
@@ -48,9 +48,6 @@ impl QuorumServers {
         ttl: Duration,
         wake: Wake,
     ) -> BackendResult<FanOut<BackendResult<Released>>> {
-        if after == AfterRelease::Nothing {
-            self.releases.claims().record(claim.value.token);
-        }
         let background = self.background()?;
         let pending_claim = self.remove_claim(claim);
         Ok(FanOut::new(self, &background, |server| {
@@ -62,15 +59,17 @@ impl QuorumServers {
                 wake,
                 servers: Arc::clone(self),
             };
-            let releases = self.releases.clone();
+            let outbox = self.outbox.clone();
             let in_progress = thread_exit::begin_release();
+            let ticket = outbox.entries().add(claim, after.free_at(background.clock.now()));
             async move {
                 let _delays_exit = in_progress;
+                let _ticket = ticket;
                 if release.is_needless() {
                     return Ok(Released::Missing);
                 }
-                let target = release.target;
-                releases.release(after, target, Arc::new(release).sender()).await
+                let target = release.target.clone();
+                outbox.release(after, target, Arc::new(release).sender()).await
             }
         }))
     }
@@ -127,8 +126,8 @@ impl ServerRelease {
             (VoteRequest::InFlight(_), Err(_)) => pending_claim.set_vote(self.server, VoteRequest::Lost),
             (VoteRequest::Lost, Ok(_)) => {
                 pending_claim.set_vote(self.server, VoteRequest::Answered);
-                let releases = &self.servers.releases;
-                releases.give_up(self.target, LateRequest::Possible, Arc::clone(&self).sender());
+                let outbox = &self.servers.outbox;
+                outbox.give_up(self.target.clone(), LateRequest::Possible, Arc::clone(&self).sender());
             }
             _ => {}
         }

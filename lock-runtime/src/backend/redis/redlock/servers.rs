@@ -10,8 +10,8 @@ use uuid::Uuid;
 use super::fence_proposer::FenceProposals;
 use super::restart_guard::RestartGuard;
 use super::votes_in_flight::PendingClaim;
+use crate::backend::outbox::Outbox;
 use crate::backend::redis::RedisBackend;
-use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{BackendErrorKind, BackendResult, Claim, runtime_ended};
 use crate::background::clock::Clock;
 use crate::background::log_throttle::LogThrottle;
@@ -29,7 +29,7 @@ pub(super) struct QuorumServers {
     /// The claims that are being acquired or are held. The parts of a multi-key claim have the same
     /// owner token, but each has its own votes.
     pub(super) claims: Mutex<HashMap<(Uuid, Key), Arc<PendingClaim>>>,
-    pub(super) releases: ReleaseRetries,
+    pub(super) outbox: Outbox,
     pub(super) proposals: FenceProposals,
 }
 

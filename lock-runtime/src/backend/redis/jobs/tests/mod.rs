@@ -6,11 +6,11 @@ use std::sync::Arc;
 use ::url::Url;
 
 use super::*;
-use crate::backend::cleanup::Server as _;
 use crate::backend::jobs::tests::jobs;
 use crate::backend::jobs::tests::scheduling::after;
 use crate::backend::jobs::tests::{StoreFixture, conformance};
 use crate::backend::jobs::{DueTime, JobResult};
+use crate::backend::outbox::cleanup::Server as _;
 use crate::backend::redis::client::hash_slot::slot;
 use crate::backend::redis::jobs::reply::RepairStatus;
 use crate::backend::redis::jobs::scripts::REPAIR;
@@ -555,7 +555,7 @@ async fn repair_task_does_not_keep_manager_runtime_alive() {
 
     let background = Arc::new(BackgroundRuntime::on_own_thread().unwrap());
     let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
-    second.releases().start(&background);
+    second.outbox().start(&background);
     let store = jobs(Arc::new(second), "shop:");
     // Keep the repair running forever: each added entry changes the queue's size, which restarts
     // the repair.

@@ -1,4 +1,10 @@
-//! Retries releases in the background until a server confirms them.
+//! [`Outbox`]: the releases of one manager that have not ended.
+//!
+//! It retries a release until a server confirms it, or until that is pointless. Its [`entries`]
+//! tell a refused call whether one of them may be the cause.
+
+pub(super) mod cleanup;
+pub(crate) mod entries;
 
 use std::iter::{once, repeat};
 use std::pin::pin;
@@ -9,11 +15,10 @@ use futures_util::future::select;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use uuid::Uuid;
 
+use self::entries::Entries;
 use super::claim::Claim;
 use super::error::{Applied, BackendError, BackendErrorKind, BackendResult, runtime_ended};
-use super::released_claims::ReleasedClaims;
 use super::replies::{BackendFuture, REPLY_TIMEOUT, Released};
 use super::requests::AfterRelease;
 use crate::background::backoff::doubling_delays;
@@ -36,35 +41,35 @@ const MAX_HANG: Duration = Duration::from_secs(5 * 60);
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
 
 #[derive(Clone, Default)]
-pub(crate) struct ReleaseRetries(Arc<RetriesShared>);
+pub(crate) struct Outbox(Arc<Shared>);
 
 #[derive(Default)]
-struct RetriesShared {
+struct Shared {
     runtime: RuntimeRef,
     tasks: TaskTracker,
     /// Cancelled shortly before the manager's shutdown ends. Each retry task then sends its release
     /// one last time and exits.
     last_call: CancellationToken,
-    claims: Arc<ReleasedClaims>,
+    entries: Arc<Entries>,
     retry_permits: RetryPermits,
 }
 
 /// The lock that a release is retried for.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct Target {
     ttl: Duration,
-    token: Option<Uuid>,
+    claim: Option<Claim>,
 }
 
 impl Target {
     pub(super) fn of(claim: &Claim, ttl: Duration) -> Self {
-        let token = Some(claim.value.token);
-        Self { ttl, token }
+        let claim = Some(claim.clone());
+        Self { ttl, claim }
     }
 
-    /// For a lock whose owner token no refusal names.
+    /// For a lock that no call needs to wait for, and that so gets no entry.
     pub(super) const fn anonymous(ttl: Duration) -> Self {
-        Self { ttl, token: None }
+        Self { ttl, claim: None }
     }
 }
 
@@ -103,11 +108,11 @@ pub(super) trait SendRelease:
 impl<F> SendRelease for F where F: Fn(AfterRelease, Duration) -> BackendFuture<'static, Released> + Send + Sync + 'static
 {}
 
-impl ReleaseRetries {
+impl Outbox {
     pub(super) fn new(runtime: RuntimeRef) -> Self {
-        Self(Arc::new(RetriesShared {
+        Self(Arc::new(Shared {
             runtime,
-            ..RetriesShared::default()
+            ..Shared::default()
         }))
     }
 
@@ -183,10 +188,11 @@ impl ReleaseRetries {
         let Some(runtime) = self.0.runtime.get() else {
             return;
         };
-        let retries = self.clone();
+        let ticket = target.claim.as_ref().map(|claim| self.0.entries.add(claim, None));
+        let outbox = self.clone();
         let background = Arc::clone(&runtime);
         let repeat = move |next, resend_for| {
-            retries.repeat(&background, next, AfterRelease::Nothing, target, resend_for, send);
+            outbox.repeat(&background, next, AfterRelease::Nothing, target, resend_for, send);
         };
         let first = match late {
             LateRequest::None => return repeat(Try::First, Duration::ZERO),
@@ -198,6 +204,7 @@ impl ReleaseRetries {
             if first.await.is_err() {
                 repeat(Try::Retry, LATE_REQUEST_PERIOD);
             }
+            drop(ticket);
             drop(in_progress);
         };
         runtime.spawn(self.0.tasks.track_future(task));
@@ -224,26 +231,23 @@ impl ReleaseRetries {
             resend_for.is_zero() || after == AfterRelease::Nothing,
             "a release that undoes a late acquire must free the lock"
         );
-        let retries = self.clone();
+        let outbox = self.clone();
         // This guard delays the calling thread's exit until the release has been tried once.
         // Otherwise, returning from `main` could end the process with the lock still held.
         let mut in_progress = Some(thread_exit::begin_release());
         let clock = runtime.clock;
         let mut plan = Plan::new(clock.now(), target.ttl, resend_for);
-        let free_at = match after {
-            AfterRelease::Nothing => plan.started,
-            AfterRelease::TakenFor(time) => plan.started.plus(time),
-        };
-        let retry = target
-            .token
-            .map(|token| self.0.claims.begin_retry(token, free_at, clock));
+        let entries = &self.0.entries;
+        let claim = target.claim.as_ref();
+        let mut unconfirmed = claim.map(|claim| entries.add(claim, after.free_at(plan.started)));
+        let retried = claim.map(|claim| entries.add_retried(claim));
         let task = async move {
-            let last_call = &retries.0.last_call;
+            let last_call = &outbox.0.last_call;
             let tries = once(first).chain(repeat(Try::Retry));
             for (kind, delay) in tries.zip(doubling_delays()) {
                 let permit = match kind {
                     Try::First => None,
-                    Try::Retry => last_call.run_until_cancelled(retries.0.retry_permits.0.acquire()).await,
+                    Try::Retry => last_call.run_until_cancelled(outbox.0.retry_permits.0.acquire()).await,
                 };
                 // Read `is_last` before the send, not after it. If a shutdown cancels `last_call`
                 // during this send, the loop then still makes one more attempt.
@@ -255,12 +259,15 @@ impl ReleaseRetries {
                 drop(in_progress.take());
                 let now = clock.now();
                 plan = plan.after_reply(is_confirmed(&reply) && !after.needs_release(), sent, now);
+                if plan.has_been_confirmed {
+                    drop(unconfirmed.take());
+                }
                 if is_last || now >= plan.deadline {
                     return;
                 }
                 let delay = last_call.run_until_cancelled(clock.sleep_until(now.plus(delay)));
-                if let Some(retry) = &retry {
-                    select(pin!(delay), pin!(retry.hurried.notified())).await;
+                if let Some((_, hurried)) = &retried {
+                    select(pin!(delay), pin!(hurried.notified())).await;
                 } else {
                     delay.await;
                 }
@@ -274,8 +281,8 @@ impl ReleaseRetries {
         &self.0.tasks
     }
 
-    pub(crate) fn claims(&self) -> &Arc<ReleasedClaims> {
-        &self.0.claims
+    pub(crate) fn entries(&self) -> &Arc<Entries> {
+        &self.0.entries
     }
 
     /// Cuts the retries short, because a shutdown is about to end: each release is sent one last
@@ -336,6 +343,14 @@ fn is_confirmed(reply: &BackendResult<Released>) -> bool {
 }
 
 impl AfterRelease {
+    /// Returns until when a release that begins `now` leaves the lock held.
+    pub(crate) fn free_at(self, now: BootInstant) -> Option<BootInstant> {
+        match self {
+            Self::Nothing => None,
+            Self::TakenFor(time) => Some(now.plus(time)),
+        }
+    }
+
     /// After an outage, this request may be applied late, or before a renewal that has waited for
     /// the server too. Either would prolong a short hold, so a plain release must end that.
     fn needs_release(self) -> bool {
@@ -352,234 +367,4 @@ impl AfterRelease {
 }
 
 #[cfg(test)]
-mod tests {
-    //! The timing of release retries, on a paused clock.
-
-    use std::collections::VecDeque;
-
-    use tokio::runtime::Handle;
-    use tokio::time::{Instant, sleep};
-
-    use super::*;
-    use crate::background::runtime::Deadline;
-    use crate::sync::Mutex;
-
-    const TARGET: Target = Target::anonymous(Duration::from_secs(60));
-    /// A time after which all background tasks have ended.
-    const LONG: Duration = Duration::from_secs(100);
-
-    const fn ms(count: u64) -> Duration {
-        Duration::from_millis(count)
-    }
-
-    /// A scripted reply: its delay in milliseconds, and its result.
-    type Reply = (u64, Result<Released, Applied>);
-    /// The time of each request in milliseconds, rounded down to tens, and its `AfterRelease`.
-    type Sent = Arc<Mutex<Vec<(u64, AfterRelease)>>>;
-
-    fn failure(applied: Applied) -> BackendError {
-        BackendError {
-            applied,
-            kind: BackendErrorKind::Transient,
-            ..runtime_ended()
-        }
-    }
-
-    fn server(replies: impl IntoIterator<Item = Reply>) -> (Sent, impl SendRelease) {
-        let began = Instant::now();
-        let sent = Sent::default();
-        let record = Arc::clone(&sent);
-        let replies = Mutex::new(replies.into_iter().collect::<VecDeque<_>>());
-        let send = move |after, timeout| {
-            let at = u64::try_from(began.elapsed().as_millis()).unwrap() / 10 * 10;
-            record.lock().push((at, after));
-            let reply = replies.lock().pop_front();
-            Box::pin(async move {
-                match reply {
-                    Some((delay, reply)) if ms(delay) < timeout => {
-                        sleep(ms(delay)).await;
-                        reply.map_err(failure)
-                    }
-                    _ => {
-                        sleep(timeout).await;
-                        Err(failure(Applied::Unknown))
-                    }
-                }
-            }) as BackendFuture<'static, Released>
-        };
-        (sent, send)
-    }
-
-    fn times(sent: &Sent) -> Vec<u64> {
-        sent.lock().iter().map(|(at, _)| *at).collect()
-    }
-
-    fn retries() -> (Arc<BackgroundRuntime>, ReleaseRetries) {
-        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(Handle::current()));
-        let reference = RuntimeRef::default();
-        reference.set(&runtime);
-        (runtime, ReleaseRetries::new(reference))
-    }
-
-    async fn finish(retries: &ReleaseRetries) {
-        retries.tasks().close();
-        retries.tasks().wait().await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn release_is_retried_until_reply_or_end_of_ttl() {
-        let unsent = || (0, Err(Applied::No));
-        let done = (0, Ok(Released::Done));
-        for (replies, is_ok, expected) in [
-            (vec![done], true, vec![0]),
-            (vec![unsent(), done], true, vec![0, 10]),
-            // The caller's timeout has almost elapsed.
-            (
-                vec![(400, Err(Applied::No)), (400, Err(Applied::No)), done],
-                false,
-                vec![0, 410, 810],
-            ),
-            (vec![], false, vec![0, 1_000, 5_550]),
-        ] {
-            let (_runtime, retries) = retries();
-            let (sent, send) = server(replies);
-            let target = Target::anonymous(ms(5_000));
-            let reply = retries.release(AfterRelease::Nothing, target, send).await;
-            assert_eq!(reply.is_ok(), is_ok, "{reply:?}");
-            finish(&retries).await;
-            assert_eq!(times(&sent), expected);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn no_retry_after_runtime_stops() {
-        let (runtime, retries) = retries();
-        runtime.stop();
-        let (sent, send) = server([(0, Err(Applied::No)), (0, Err(Applied::No))]);
-        retries.release(AfterRelease::Nothing, TARGET, send).await.unwrap_err();
-        assert_eq!(times(&sent), [0]);
-        assert_eq!(Deadline::after(&runtime, LONG).left(), Duration::ZERO);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn retried_release_is_unconfirmed_if_first_may_have_applied() {
-        for found in [Released::Missing, Released::Taken] {
-            for (lost, expected) in [(Applied::Unknown, Released::Unconfirmed), (Applied::No, found)] {
-                let (_runtime, retries) = retries();
-                let (_, send) = server([(5, Err(lost)), (0, Ok(found))]);
-                let reply = retries.release(AfterRelease::Nothing, TARGET, send).await;
-                assert_eq!(reply.unwrap(), expected);
-            }
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn retried_release_keeps_lock_taken_only_for_remaining_time() {
-        let (_runtime, retries) = retries();
-        let (sent, send) = server([(490, Err(Applied::No)), (0, Ok(Released::Done))]);
-        retries
-            .release(AfterRelease::TakenFor(ms(2_000)), TARGET, send)
-            .await
-            .unwrap();
-        let left = [ms(2_000), ms(1_500)].map(AfterRelease::TakenFor);
-        assert_eq!(sent.lock().iter().map(|(_, after)| *after).collect::<Vec<_>>(), left);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn short_hold_ends_with_plain_release_after_failure() {
-        for (hold, last) in [
-            (2_000, AfterRelease::Nothing),
-            (30_000, AfterRelease::TakenFor(ms(29_200))),
-        ] {
-            let (_runtime, retries) = retries();
-            let (sent, send) = server(once((800, Err(Applied::No))).chain([(0, Ok(Released::Done)); 9]));
-            let hold = AfterRelease::TakenFor(ms(hold));
-            retries.release(hold, TARGET, send).await.unwrap_err();
-            finish(&retries).await;
-            assert_eq!(sent.lock().last().unwrap().1, last);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn release_is_resent_while_acquire_may_still_arrive() {
-        let behind = |reply: BackendResult<Released>| LateRequest::Before(Box::pin(std::future::ready(reply)));
-        for (late, last) in [
-            (LateRequest::None, Some(0)),
-            (LateRequest::Possible, Some(10_550)),
-            (behind(Ok(Released::Missing)), None),
-            (behind(Err(failure(Applied::Unknown))), Some(10_550)),
-        ] {
-            let (_runtime, retries) = retries();
-            let (sent, send) = server((0..40).map(|_| (0, Ok(Released::Missing))));
-            retries.give_up(TARGET, late, send);
-            sleep(LONG).await;
-            assert_eq!(times(&sent).last().copied(), last);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn release_retries_outlast_ttl_only_while_server_hangs() {
-        let hangs = (4_000, Err(Applied::No));
-        let refuses = (0, Err(Applied::No));
-        // The server resumes after 30 requests, or never.
-        for (failure, failures, last_second) in [(hangs, 30, 146..160), (hangs, 999, 295..305), (refuses, 999, 60..62)]
-        {
-            let (_runtime, retries) = retries();
-            let replies = std::iter::repeat_n(failure, failures).chain([(0, Ok(Released::Done)); 20]);
-            let (sent, send) = server(replies);
-            retries.give_up(TARGET, LateRequest::Possible, send);
-            sleep(MAX_HANG * 2).await;
-            let last = times(&sent).last().unwrap() / 1_000;
-            assert!(last_second.contains(&last), "{last} is not in {last_second:?}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn shutdown_sends_each_pending_release_once_more() {
-        let (_runtime, retries) = retries();
-        let (sent, send) = server((0..40).map(|_| (0, Ok(Released::Missing))));
-        retries.give_up(TARGET, LateRequest::Possible, send);
-        let finished = finish(&retries);
-        tokio::pin!(finished);
-        assert!(tokio::time::timeout(ms(2_000), &mut finished).await.is_err());
-        retries.last_call();
-        finished.await;
-        assert_eq!(times(&sent), [0, 50, 150, 350, 750, 1_550, 2_000]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn hurry_retries_the_releases_of_one_claim() {
-        let (runtime, retries) = retries();
-        let give_up = |token| {
-            let (sent, send) = server([(0, Err(Applied::No)); 5].into_iter().chain([(0, Ok(Released::Done))]));
-            let token = Some(Uuid::from_u128(token));
-            retries.give_up(Target { token, ..TARGET }, LateRequest::None, send);
-            sent
-        };
-        let releases = [1, 1, 2].map(give_up);
-        sleep(ms(800)).await;
-        let holder = format!("{} owner", Uuid::from_u128(1));
-        assert!(retries.claims().hurry(&holder, runtime.clock.now()));
-        finish(&retries).await;
-        assert_eq!(releases.map(|sent| times(&sent)[5]), [800, 800, 1_550]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn concurrency_limit_applies_only_to_retried_releases() {
-        let (_runtime, retries) = retries();
-        let give_up = |_| {
-            let (sent, send) = server([(0, Err(Applied::No))]);
-            retries.give_up(TARGET, LateRequest::None, send);
-            sent
-        };
-        let requests = |all: &[Sent]| all.iter().map(|sent| times(sent).len()).sum::<usize>();
-        let crowd: Vec<_> = (0..1_000).map(give_up).collect();
-        sleep(ms(1_000)).await;
-        let late = give_up(0);
-        sleep(ms(1_000)).await;
-        assert_eq!(
-            (requests(&crowd), requests(&[late])),
-            (1_000 + MAX_RETRIES_IN_FLIGHT, 1)
-        );
-    }
-}
+mod tests;

@@ -6,20 +6,16 @@ use std::time::Duration;
 
 use tokio_util::sync::DropGuard;
 
-use super::active_leases::{ActiveLeases, Begin};
-use super::posted::Postable;
-use super::release_each::{EachWritten, release_each};
-use super::releases_in_flight::ReleaseInFlight;
-use super::renewal::explain_loss;
-use super::second_release::SecondRelease;
-use super::state::{Ending, LeaseInner};
+use super::claim::{EachWritten, Tracked, release_each};
 use crate::backend::posted::{InFlight, Success};
 use crate::backend::{BackendError, BackendResult, Claim, Released};
 use crate::background::clock::BootInstant;
-use crate::background::thread_exit::{self, ReleaseInProgress};
 use crate::context::warnings::Warning;
 use crate::error::LostReason;
-use crate::key::Keys;
+use crate::lease::active_leases::{ActiveLeases, Begin};
+use crate::lease::posted::Postable;
+use crate::lease::renewal::explain_loss;
+use crate::lease::state::{Ending, LeaseInner};
 
 /// A lock held for this long is likely to have waiters.
 const LONG_HOLD: Duration = Duration::from_millis(100);
@@ -27,7 +23,7 @@ const LONG_HOLD: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) enum ReleaseOutcome {
     /// The release succeeded. The lock is now free, or stays held for `hold_at_least` or after a
-    /// dropped body.
+    /// stopped body.
     Released,
     /// The lease was already lost.
     Lost(LostReason),
@@ -48,26 +44,8 @@ pub(super) struct Releasing {
     pub(super) ending: Ending,
     pub(super) begin: Begin,
     pub(super) written: Option<EachWritten>,
-    pub(super) second: Option<SecondRelease>,
     pub(super) _first_release: Option<DropGuard>,
     pub(super) _tracked: Option<Tracked>,
-}
-
-/// Until this is dropped, later calls for the keys know of a release. Its thread waits for it at
-/// exit, because the background thread dies with the process.
-pub(super) struct Tracked {
-    _in_flight: ReleaseInFlight,
-    _delays_exit: ReleaseInProgress,
-}
-
-impl Tracked {
-    /// Returns `None` in memory, where a release ends at once.
-    pub(super) fn new(leases: &ActiveLeases, keys: &Keys) -> Option<Self> {
-        (!leases.context.capabilities.is_in_process).then(|| Self {
-            _in_flight: leases.releases.begin(keys),
-            _delays_exit: thread_exit::begin_release(),
-        })
-    }
 }
 
 /// Returns the lease's claim, marked as contended if it is likely to have waiters by now.
@@ -110,15 +88,7 @@ impl Postable for Releasing {
 }
 
 impl Releasing {
-    fn finish(mut self, reply: BackendResult<Released>) -> ReleaseOutcome {
-        let outcome = self.judge(reply);
-        if let (Some(second), ReleaseOutcome::Released) = (self.second.take(), &outcome) {
-            second.send_when_due(&self.leases, &self.lease);
-        }
-        outcome
-    }
-
-    fn judge(&self, reply: BackendResult<Released>) -> ReleaseOutcome {
+    fn finish(self, reply: BackendResult<Released>) -> ReleaseOutcome {
         let lease = &self.lease;
         let lost = self.ending.lost;
         let context = &lease.context;

@@ -4,14 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, Target};
-use super::{AcquireRequest, Acquired, AfterRelease, Applied, BackendFuture, BackendResult, Claim, Release, Released};
+use super::{LateRequest, Outbox, SendRelease, Target};
+use crate::backend::claim::Claim;
+use crate::backend::error::{Applied, BackendResult};
+use crate::backend::replies::{Acquired, BackendFuture, Released};
+use crate::backend::requests::{AcquireRequest, Release};
 
-pub(super) trait Server: Clone + Send + Sync + 'static {
+pub(in crate::backend) trait Server: Clone + Send + Sync + 'static {
     /// An acquire that is in flight.
     type Request;
 
-    fn releases(&self) -> &ReleaseRetries;
+    fn outbox(&self) -> &Outbox;
 
     /// Sends one release request. `claim` must be for a single lock.
     fn send_release(
@@ -27,7 +30,7 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
 }
 
 /// What an acquire may have left on the server.
-pub(super) enum InFlight<R> {
+pub(in crate::backend) enum InFlight<R> {
     Nothing,
     Request(R),
     /// An unanswered acquire request. A release may overtake it on the way to the server.
@@ -36,15 +39,15 @@ pub(super) enum InFlight<R> {
 
 /// Cleans up after an acquire that was cancelled or failed. When dropped, it releases in the
 /// background any lock or wait queue position that the acquire may have left on the server.
-pub(super) struct AcquireGuard<'a, S: Server> {
+pub(in crate::backend) struct AcquireGuard<'a, S: Server> {
     server: &'a S,
     claim: &'a Claim,
     request: &'a AcquireRequest,
-    pub(super) in_flight: InFlight<S::Request>,
+    pub(in crate::backend) in_flight: InFlight<S::Request>,
 }
 
 impl<'a, S: Server> AcquireGuard<'a, S> {
-    pub(super) fn new(server: &'a S, claim: &'a Claim, request: &'a AcquireRequest) -> Self {
+    pub(in crate::backend) fn new(server: &'a S, claim: &'a Claim, request: &'a AcquireRequest) -> Self {
         Self {
             server,
             claim,
@@ -53,7 +56,7 @@ impl<'a, S: Server> AcquireGuard<'a, S> {
         }
     }
 
-    pub(super) fn finish(mut self, reply: BackendResult<Acquired>) -> BackendResult<Acquired> {
+    pub(in crate::backend) fn finish(mut self, reply: BackendResult<Acquired>) -> BackendResult<Acquired> {
         if !reply.as_ref().is_err_and(|error| error.applied == Applied::Unknown) {
             self.in_flight = InFlight::Nothing;
         }
@@ -78,28 +81,27 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 .request
                 .queue
                 .map_or(Duration::ZERO, |queue| queue.position_ttl + queue.sleep);
-        self.server.releases().claims().record(self.claim.value.token);
         for part in self.claim.parts().iter() {
             let late = match &release_behind {
                 Some(release) => LateRequest::Before(release(part)),
                 None => LateRequest::Possible,
             };
             self.server
-                .releases()
+                .outbox()
                 .give_up(Target::of(part, ttl), late, sender(self.server, part));
         }
     }
 }
 
-/// Implements [`Backend::release`](super::Backend::release): after a failure, the release is
-/// retried in the background.
-pub(super) async fn release<S: Server>(
+/// Implements [`Backend::release`](crate::backend::Backend::release): after a failure, the release
+/// is retried in the background.
+pub(in crate::backend) async fn release<S: Server>(
     server: &S,
     claim: &Claim,
     release: Release,
     ttl: Duration,
 ) -> BackendResult<Released> {
-    let releases = server.releases();
+    let outbox = server.outbox();
     let mut successor = release.successor;
     let mut posted = release.posted;
     let send = |after, timeout| {
@@ -111,18 +113,10 @@ pub(super) async fn release<S: Server>(
             written: release.written.clone(),
             posted: posted.take(),
         };
-        async move {
-            let reply = server.send_release(claim, attempt, timeout).await;
-            // The release will be retried later, so the next acquire may reach the server first.
-            if reply.is_err() && after == AfterRelease::Nothing {
-                releases.claims().record(claim.value.token);
-            }
-            reply
-        }
+        server.send_release(claim, attempt, timeout)
     };
-    let released = releases.release_now(release.after, send).await;
-    let target = Target::of(claim, ttl);
-    released.map_err(|(error, after)| releases.release_later(error, after, target, sender(server, claim)))
+    let released = outbox.release_now(release.after, send).await;
+    released.map_err(|(error, after)| outbox.release_later(error, after, Target::of(claim, ttl), sender(server, claim)))
 }
 
 fn sender<S: Server>(server: &S, claim: &Claim) -> impl SendRelease + use<S> {
@@ -140,14 +134,14 @@ fn sender<S: Server>(server: &S, claim: &Claim) -> impl SendRelease + use<S> {
 mod tests {
     use super::*;
     use crate::Key;
-    use crate::backend::{OwnerToken, Successor};
+    use crate::backend::{AfterRelease, OwnerToken, Successor};
     use crate::manager::mock_backend::{MockBackend, active_leases};
     use crate::sync::Mutex;
 
     /// Fails the first release.
     #[derive(Clone, Default)]
     struct FailsOnce {
-        releases: ReleaseRetries,
+        outbox: Outbox,
         /// For each release, whether it named a successor.
         named_successor: Arc<Mutex<Vec<bool>>>,
     }
@@ -155,8 +149,8 @@ mod tests {
     impl Server for FailsOnce {
         type Request = ();
 
-        fn releases(&self) -> &ReleaseRetries {
-            &self.releases
+        fn outbox(&self) -> &Outbox {
+            &self.outbox
         }
 
         async fn send_release(&self, _: &Claim, release: Release, _: Duration) -> BackendResult<Released> {
@@ -177,7 +171,7 @@ mod tests {
     async fn retried_release_names_no_successor() {
         let server = FailsOnce::default();
         let (_, manager) = MockBackend::default().manager();
-        server.releases.start(&active_leases(&manager).background);
+        server.outbox.start(&active_leases(&manager).background);
         let claim = Claim {
             keys: Key::from("k").into(),
             value: OwnerToken::for_test(1, "owner"),

@@ -13,9 +13,9 @@ use crate::error::LostReason;
 use crate::key::Keys;
 use crate::lease::Lease;
 use crate::lease::active_leases::ActiveLeases;
-use crate::lease::release::{self, PendingRelease, ReleaseOutcome, Until};
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::options::{LockMode, ResolvedOptions};
+use crate::release::lease::{PendingRelease, ReleaseOutcome, Until};
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldEnd;
 
@@ -74,8 +74,14 @@ impl AnyActiveLeases for ActiveLeases {
         Self::release(&self, lease, end, until)
     }
 
+    #[cfg(feature = "once")]
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
-        release::store_result_keeping_lock(self, lease)
+        super::with_result::store_keeping_lock(self, lease).map(PendingRelease::until_answered)
+    }
+
+    #[cfg(not(feature = "once"))]
+    fn store_result(&self, _: &Arc<LeaseInner>) -> Option<PendingRelease> {
+        None
     }
 
     fn background(&self) -> &Arc<BackgroundRuntime> {

@@ -1,28 +1,23 @@
-//! Ends a lease in one of three ways: a hand-off to the next waiter of this process, a release on
-//! the server, or a release that also stores the body's result. Also releases the claims of calls
-//! that have given up. The backend retries a release that fails.
+//! Ends a lease: by a hand-off to the next waiter of this process, or by a release on the server.
 
 use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::{AfterRelease, Claim, Release, task_stopped};
+use super::claim::{self, EachWritten, Tracked};
+pub(crate) use super::releasing::ReleaseOutcome;
+use super::releasing::{Releasing, claim_to_release};
+#[cfg(feature = "once")]
+use super::with_result;
+use crate::backend::{Release, task_stopped};
 use crate::background::task::Task;
-use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::posted::Postable;
-use crate::lease::release_each::{EachWritten, release_each};
-pub(crate) use crate::lease::releasing::ReleaseOutcome;
-use crate::lease::releasing::{Releasing, Tracked, claim_to_release};
-use crate::lease::second_release::SecondRelease;
 use crate::lease::state::{Ending, LeaseInner};
-#[cfg(feature = "once")]
-use crate::lease::store_result::{Afterwards, store_result};
 use crate::options::Caller;
 use crate::telemetry::metrics::HoldEnd;
 
@@ -47,7 +42,7 @@ impl PendingRelease {
         Self::until_answered(Task::Done(ready(ReleaseOutcome::Released)))
     }
 
-    fn until_answered(task: Task<ReleaseOutcome>) -> Self {
+    pub(super) fn until_answered(task: Task<ReleaseOutcome>) -> Self {
         Self { task, written: None }
     }
 
@@ -127,10 +122,15 @@ fn start_on_server(
     let has_waiters = leases.context.capabilities.is_in_process || leases.waiters.has_queue_for(&lease.claim.keys);
     let begin = if has_waiters { Begin::InOrder } else { Begin::Here };
     #[cfg(feature = "once")]
-    if let Some(task) = start_with_result(leases, lease, ending.lost, begin) {
+    if let Some(task) = with_result::release(leases, lease, ending.lost, begin) {
         return PendingRelease::until_answered(task);
     }
+    if let Some(due) = ending.kept_until {
+        claim::keep_until(leases, &lease.claim, due);
+    }
     let keys = &lease.claim.keys;
+    let after = lease.after_release();
+    let now = lease.clock.now();
     let written = (until == Until::Written).then(|| EachWritten::new(keys));
     let release = Releasing {
         leases: Arc::clone(leases),
@@ -138,162 +138,19 @@ fn start_on_server(
         ending,
         begin,
         written: written.clone(),
-        second: ending.kept_until.map(|due| SecondRelease::plan(leases, lease, due)),
         _first_release: lease.first_release.clone().map(CancellationToken::drop_guard),
-        _tracked: Tracked::new(leases, keys),
+        _tracked: Tracked::new(leases, &lease.claim, after.free_at(now)),
     };
     let task = if begin == Begin::Here && !keys.are_several() {
-        let mut request = Release::new(lease.after_release());
+        let mut request = Release::new(after);
         request.written = written.as_ref().and_then(|written| written.of(0));
         let backend = &leases.context.backend;
         let claim = claim_to_release(lease, ending);
-        leases.post(release, lease.clock.now(), |post| {
-            backend.post_release(&claim, request, post)
-        })
+        leases.post(release, now, |post| backend.post_release(&claim, request, post))
     } else {
         leases.start(begin, release.run(None))
     };
     PendingRelease { task, written }
-}
-
-/// Releases the locks and queue positions of a claim that never became a lease.
-pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: Claim, ttl: Duration) {
-    let keys = claim.keys.clone();
-    let release = {
-        let leases = Arc::clone(leases);
-        async move {
-            // The backend retries a release that fails.
-            drop(release_each(&leases, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, None, None).await);
-        }
-    };
-    drop(start_tracked(leases, &keys, Begin::InOrder, release));
-}
-
-/// Counts a cancelled acquire as a release until it has `ended`. It begins its cleanup only when
-/// the background thread polls it, and a later call could overtake that.
-pub(crate) fn after_cancelled(leases: &ActiveLeases, keys: &Keys, ended: impl Future<Output = ()> + Send + 'static) {
-    drop(start_tracked(leases, keys, Begin::InOrder, ended));
-}
-
-fn start_tracked<T: Send + 'static>(
-    leases: &ActiveLeases,
-    keys: &Keys,
-    begin: Begin,
-    release: impl Future<Output = T> + Send + 'static,
-) -> Task<T> {
-    let tracked = Tracked::new(leases, keys);
-    leases.start(begin, release.inspect(move |_| drop(tracked)))
-}
-
-/// Starts a release that also caches the body's result. Returns `None` if there is no result.
-#[cfg(feature = "once")]
-fn start_with_result(
-    leases: &Arc<ActiveLeases>,
-    lease: &Arc<LeaseInner>,
-    lost: Option<crate::error::LostReason>,
-    begin: Begin,
-) -> Option<Task<ReleaseOutcome>> {
-    let result = lease.result.get()?.get()?;
-    let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
-    // Count as a held lease, so that a shutdown allows its whole grace period for caching the
-    // result.
-    let held = lease.context.shutdown.lease_token();
-    let storing = Storing::begin(leases, lease);
-    let keys = &lease.claim.keys;
-    let owned_leases = Arc::clone(leases);
-    let lease = Arc::clone(lease);
-    Some(start_tracked(leases, keys, begin, async move {
-        // A release with a result names no successor, because most waiters only need the result. A
-        // waiter without `once` gets its position from its own request.
-        drop(owned_leases.waiters.wake(&lease.claim, lease.clock.now()));
-        let is_stored = store_result(&lease, &result, Afterwards::Release, &owned_leases.background).await;
-        drop(storing);
-        if !is_stored {
-            let mut claim = lease.claim.clone();
-            claim.is_contended = true;
-            // The reply cannot show a loss, because an unanswered attempt may have released the
-            // lock. The backend retries a release that fails.
-            drop(
-                release_each(
-                    &owned_leases,
-                    &claim,
-                    lease.after_release(),
-                    lease.options.ttl,
-                    begin,
-                    None,
-                    None,
-                )
-                .await,
-            );
-        }
-        drop(held);
-        drop(in_flight);
-        ReleaseOutcome::after(lost)
-    }))
-}
-
-/// Keeps a released lease renewed until it is dropped.
-#[cfg(feature = "once")]
-struct Storing {
-    leases: Arc<ActiveLeases>,
-    lease: Arc<LeaseInner>,
-    /// Any renewal changes the time of the next event.
-    first_event: crate::background::clock::BootInstant,
-}
-
-#[cfg(feature = "once")]
-impl Storing {
-    fn begin(leases: &Arc<ActiveLeases>, lease: &Arc<LeaseInner>) -> Self {
-        lease.begin_storing();
-        let first_event = lease.next_event();
-        leases.timer.update([lease]);
-        Self {
-            leases: Arc::clone(leases),
-            lease: Arc::clone(lease),
-            first_event,
-        }
-    }
-}
-
-#[cfg(feature = "once")]
-impl Drop for Storing {
-    fn drop(&mut self) {
-        let was_renewed = self.lease.next_event() != self.first_event;
-        self.lease.end_storing();
-        self.leases.timer.remove(&self.lease);
-        // A renewal may have reached the server after the release, although its reply came first.
-        if was_renewed {
-            super::renewal::undo_late_renewal(&self.lease, &self.leases.background);
-        }
-    }
-}
-
-/// Caches the body's result without releasing the lease, because a re-entrant guard or a blocking
-/// closure still holds it, or a shutdown has released it. Returns `None` if there is no result.
-#[cfg(feature = "once")]
-pub(super) fn store_result_keeping_lock(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
-    let result = lease.result.get()?.get()?;
-    if leases.background.is_stopped() {
-        lease.report_not_cached("the manager was shut down before the body returned");
-        return None;
-    }
-    let keys = &lease.claim.keys;
-    let lease = Arc::clone(lease);
-    let background = Arc::clone(&leases.background);
-    let task = start_tracked(leases, keys, Begin::Here, async move {
-        let is_stored = store_result(&lease, &result, Afterwards::KeepLock, &background).await;
-        // The release must not store the result again: it may have been deleted by then.
-        if is_stored && let Some(pending) = lease.result.get() {
-            *pending.record.lock() = None;
-        }
-        ReleaseOutcome::Released
-    });
-    Some(PendingRelease::until_answered(task))
-}
-
-#[cfg(not(feature = "once"))]
-pub(super) fn store_result_keeping_lock(_: &ActiveLeases, _: &LeaseInner) -> Option<PendingRelease> {
-    None
 }
 
 #[cfg(test)]
@@ -301,9 +158,9 @@ mod tests {
     use tokio::time::sleep;
 
     use crate::backend::{AfterRelease, Released};
-    use crate::lease::handle::LeaseHandle;
     use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, active_leases, lease, ms};
     use crate::options::CallOptions;
+    use crate::release::handle::LeaseHandle;
 
     fn held(options: &CallOptions) -> (std::sync::Arc<MockBackend>, LeaseHandle) {
         let confirms = MockBackend::default().releases([(AT_ONCE, Ok(Released::Done))]);

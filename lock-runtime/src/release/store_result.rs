@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::refused_result::store_or_record_refusal;
-use super::state::LeaseInner;
 use crate::backend::result_record::NewResult;
 use crate::backend::transfer::{is_large, transfer_time};
 use crate::backend::{Away, BackendResult, REPLY_TIMEOUT, ResultBackend, StoreResult, retry_transient};
 use crate::background::runtime::{BackgroundRuntime, Deadline, Elapsed};
 use crate::context::transfers::{Content, Transfer};
 use crate::context::warnings::Warning;
+use crate::lease::state::LeaseInner;
 
 /// What the request that caches a result does to the lock.
 #[derive(Clone, Copy)]

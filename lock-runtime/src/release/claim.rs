@@ -1,0 +1,171 @@
+//! Releases a claim, whether or not it has become a lease.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+
+use crate::backend::outbox::entries::Ticket;
+use crate::backend::posted::InFlight;
+use crate::backend::written::Written;
+use crate::backend::{AfterRelease, BackendResult, Claim, Release, Released};
+use crate::background::clock::BootInstant;
+use crate::background::join_all::join_all;
+use crate::background::task::Task;
+use crate::background::thread_exit::{self, ReleaseInProgress};
+use crate::key::Keys;
+use crate::lease::active_leases::{ActiveLeases, Begin};
+use crate::lease::state::LONGEST_KEPT;
+
+/// Releases the locks and queue positions of a claim that has no lease. A failure is retried for
+/// `ttl`.
+pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: &Claim, ttl: Duration) {
+    let release = {
+        let leases = Arc::clone(leases);
+        let claim = claim.clone();
+        async move {
+            drop(release_each(&leases, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, None, None).await);
+        }
+    };
+    drop(start_tracked(leases, claim, Begin::InOrder, release));
+}
+
+/// Keeps a cancelled acquire in the outbox until it has `ended`. It begins its cleanup only when
+/// the background thread polls it, and a later call could overtake that.
+pub(crate) fn after_cancelled(leases: &ActiveLeases, claim: &Claim, ended: impl Future<Output = ()> + Send + 'static) {
+    drop(start_tracked(leases, claim, Begin::InOrder, ended));
+}
+
+/// Plans the second release of a lock that is kept for a stopped body.
+///
+/// The first only shortens the lock's ttl, so neither a shutdown nor the exit of the process waits
+/// for the second. It follows because an expiry wakes no waiter, some stores round a ttl up to
+/// seconds, and a renewal in flight may have extended the lock again.
+pub(super) fn keep_until(leases: &Arc<ActiveLeases>, claim: &Claim, due: BootInstant) {
+    leases.outbox().keep(claim, due);
+    let owned_leases = Arc::clone(leases);
+    let keys = claim.keys.clone();
+    leases.background.spawn(async move {
+        owned_leases.background.clock.sleep_until(due).await;
+        release_kept(&owned_leases, &keys);
+    });
+}
+
+/// Releases the kept locks of `keys` whose time is over.
+///
+/// A refused call does so too, because a test's paused runtime ends with its timers. That runtime's
+/// clock may also have been far ahead of the present one.
+pub(crate) fn release_kept(leases: &Arc<ActiveLeases>, keys: &Keys) {
+    let is_due = |due: BootInstant| {
+        let left = due.since(leases.background.clock.now());
+        left.is_zero() || left > LONGEST_KEPT
+    };
+    for key in keys.all() {
+        if let Some((claim, _ticket)) = leases.outbox().end_keeping(key, is_due) {
+            // The lock expires anyway, so a failure needs no more than one retry.
+            give_up(leases, &claim, Duration::ZERO);
+        }
+    }
+}
+
+pub(super) fn start_tracked<T: Send + 'static>(
+    leases: &ActiveLeases,
+    claim: &Claim,
+    begin: Begin,
+    release: impl Future<Output = T> + Send + 'static,
+) -> Task<T> {
+    let tracked = Tracked::new(leases, claim, None);
+    leases.start(begin, release.inspect(move |_| drop(tracked)))
+}
+
+/// Keeps a release in the outbox until this is dropped. Its thread waits for it at exit, because
+/// the background thread dies with the process.
+pub(super) struct Tracked {
+    _ticket: Ticket,
+    _delays_exit: ReleaseInProgress,
+}
+
+impl Tracked {
+    /// Returns `None` in memory, where a release ends at once.
+    pub(super) fn new(leases: &ActiveLeases, claim: &Claim, due: Option<BootInstant>) -> Option<Self> {
+        (!leases.context.capabilities.is_in_process).then(|| Self {
+            _ticket: leases.outbox().add(claim, due),
+            _delays_exit: thread_exit::begin_release(),
+        })
+    }
+}
+
+/// Notified when each key's release is written to the socket.
+#[derive(Clone)]
+pub(super) struct EachWritten {
+    /// Apart from the others, so that it needs no vector.
+    first: Arc<Written>,
+    others: Vec<Arc<Written>>,
+}
+
+impl EachWritten {
+    pub(super) fn new(keys: &Keys) -> Self {
+        Self {
+            first: Arc::default(),
+            others: keys.all().iter().skip(1).map(|_| Arc::default()).collect(),
+        }
+    }
+
+    pub(super) fn of(&self, key_index: usize) -> Option<Arc<Written>> {
+        std::iter::once(&self.first).chain(&self.others).nth(key_index).cloned()
+    }
+
+    pub(super) fn poll(&self, context: &Context<'_>) -> Poll<()> {
+        ready!(self.first.poll(context));
+        for key in &self.others {
+            ready!(key.poll(context));
+        }
+        Poll::Ready(())
+    }
+}
+
+/// Releases all locks of the claim concurrently. Returns the first failure, or else the first reply
+/// that says a lock was no longer held.
+pub(super) async fn release_each(
+    leases: &ActiveLeases,
+    claim: &Claim,
+    after: AfterRelease,
+    ttl: Duration,
+    begin: Begin,
+    written: Option<&EachWritten>,
+    mut posted: Option<InFlight>,
+) -> BackendResult<Released> {
+    let now = leases.background.clock.now();
+    let mut release = |index: usize, part| {
+        let successor = match begin {
+            Begin::InOrder => leases.waiters.wake(part, now).map(Box::new),
+            // A waiter that came after `begin` was chosen counts like one of another process.
+            Begin::Here => None,
+        };
+        let release = Release {
+            after,
+            successor,
+            written: written.and_then(|written| written.of(index)),
+            posted: posted.take(),
+        };
+        leases.context.backend.release(part, release, ttl)
+    };
+    if !claim.keys.are_several() {
+        return release(0, claim).await;
+    }
+    let parts = claim.parts();
+    let releases: Vec<_> = parts
+        .iter()
+        .enumerate()
+        .map(|(index, part)| release(index, part))
+        .collect();
+    let mut worst = Released::Done;
+    for reply in join_all(releases).await {
+        let reply = reply?;
+        if matches!(worst, Released::Done | Released::Unconfirmed) {
+            worst = reply;
+        }
+    }
+    Ok(worst)
+}

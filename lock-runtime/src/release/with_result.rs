@@ -1,0 +1,106 @@
+//! Ends a lease whose body has a result for `once`.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use super::claim::{release_each, start_tracked};
+use super::releasing::ReleaseOutcome;
+use super::store_result::{Afterwards, store_result};
+use crate::background::clock::BootInstant;
+use crate::background::task::Task;
+use crate::error::LostReason;
+use crate::lease::active_leases::{ActiveLeases, Begin};
+use crate::lease::renewal::undo_late_renewal;
+use crate::lease::state::LeaseInner;
+
+/// Starts a release that also caches the body's result. Returns `None` if there is no result.
+pub(super) fn release(
+    leases: &Arc<ActiveLeases>,
+    lease: &Arc<LeaseInner>,
+    lost: Option<LostReason>,
+    begin: Begin,
+) -> Option<Task<ReleaseOutcome>> {
+    let result = lease.result.get()?.get()?;
+    let in_flight = lease.first_release.clone().map(CancellationToken::drop_guard);
+    // Count as a held lease, so that a shutdown allows its whole grace period for caching the
+    // result.
+    let held = lease.context.shutdown.lease_token();
+    let storing = Storing::begin(leases, lease);
+    let claim = &lease.claim;
+    let owned_leases = Arc::clone(leases);
+    let lease = Arc::clone(lease);
+    Some(start_tracked(leases, claim, begin, async move {
+        // A release with a result names no successor, because most waiters only need the result. A
+        // waiter without `once` gets its position from its own request.
+        drop(owned_leases.waiters.wake(&lease.claim, lease.clock.now()));
+        let is_stored = store_result(&lease, &result, Afterwards::Release, &owned_leases.background).await;
+        drop(storing);
+        if !is_stored {
+            let mut claim = lease.claim.clone();
+            claim.is_contended = true;
+            // The reply cannot show a loss, because an unanswered attempt may have released the
+            // lock. The backend retries a release that fails.
+            let after = lease.after_release();
+            drop(release_each(&owned_leases, &claim, after, lease.options.ttl, begin, None, None).await);
+        }
+        drop(held);
+        drop(in_flight);
+        ReleaseOutcome::after(lost)
+    }))
+}
+
+/// Keeps a released lease renewed until it is dropped.
+struct Storing {
+    leases: Arc<ActiveLeases>,
+    lease: Arc<LeaseInner>,
+    /// Any renewal changes the time of the next event.
+    first_event: BootInstant,
+}
+
+impl Storing {
+    fn begin(leases: &Arc<ActiveLeases>, lease: &Arc<LeaseInner>) -> Self {
+        lease.begin_storing();
+        let first_event = lease.next_event();
+        leases.timer.update([lease]);
+        Self {
+            leases: Arc::clone(leases),
+            lease: Arc::clone(lease),
+            first_event,
+        }
+    }
+}
+
+impl Drop for Storing {
+    fn drop(&mut self) {
+        let was_renewed = self.lease.next_event() != self.first_event;
+        self.lease.end_storing();
+        self.leases.timer.remove(&self.lease);
+        // A renewal may have reached the server after the release, although its reply came first.
+        if was_renewed {
+            undo_late_renewal(&self.lease, &self.leases.background);
+        }
+    }
+}
+
+/// Caches the body's result without releasing the lease, because a re-entrant guard or a blocking
+/// closure still holds it, or a shutdown has released it. Returns `None` if there is no result.
+pub(super) fn store_keeping_lock(leases: &ActiveLeases, lease: &Arc<LeaseInner>) -> Option<Task<ReleaseOutcome>> {
+    let result = lease.result.get()?.get()?;
+    if leases.background.is_stopped() {
+        lease.report_not_cached("the manager was shut down before the body returned");
+        return None;
+    }
+    let claim = &lease.claim;
+    let lease = Arc::clone(lease);
+    let background = Arc::clone(&leases.background);
+    let task = start_tracked(leases, claim, Begin::Here, async move {
+        let is_stored = store_result(&lease, &result, Afterwards::KeepLock, &background).await;
+        // The release must not store the result again: it may have been deleted by then.
+        if is_stored && let Some(pending) = lease.result.get() {
+            *pending.record.lock() = None;
+        }
+        ReleaseOutcome::Released
+    });
+    Some(task)
+}
