@@ -126,7 +126,7 @@ async fn end_of_closure_does_not_restore_forgotten_result() {
     each_backend(async |fixture| {
         let (locks, day) = (fixture.manager(), ms(86_400_000));
         let (finish, finished) = channel::<()>();
-        let first = locks.lock("a").run_once(day, async {
+        let first = locks.lock("a").fingerprint(()).run_once(day, async {
             drop(spawn_blocking(move || finished.recv()));
             Ok::<_, LockError>(1)
         });
@@ -134,7 +134,10 @@ async fn end_of_closure_does_not_restore_forgotten_result() {
         assert!(locks.forget("a").await.unwrap());
         drop(finish);
         free_soon(locks, "a").await;
-        let second = locks.lock("a").run_once(day, async { Ok::<_, LockError>(2) });
+        let second = locks
+            .lock("a")
+            .fingerprint(())
+            .run_once(day, async { Ok::<_, LockError>(2) });
         assert_eq!(second.await.unwrap().unwrap(), 2);
     })
     .await;

@@ -101,7 +101,13 @@ async fn control_characters_of_key_are_escaped_in_messages() {
     let pay = |cents: u8| lock().fingerprint(cents).run_once(LONG, async { Ok::<_, ()>(1) });
     pay(1).await.unwrap().unwrap();
     errors.push(pay(2).await.unwrap_err());
-    errors.push(lock().run_once(LONG, async { Ok::<_, ()>(true) }).await.unwrap_err());
+    errors.push(
+        lock()
+            .fingerprint(())
+            .run_once(LONG, async { Ok::<_, ()>(true) })
+            .await
+            .unwrap_err(),
+    );
     locks.shutdown(Duration::ZERO).await;
     errors.push(lock().acquire().await.unwrap_err());
 
@@ -255,6 +261,7 @@ async fn call_without_permit_is_429() {
         }
         let once = request(0)
             .permits(1)
+            .fingerprint(())
             .run_once(lock_tests::TIMEOUT, async { Ok::<_, LockError>(()) });
         assert_eq!(once.await.unwrap_err().http_status(), 429);
         assert_eq!(request(0).acquire().await.unwrap_err().http_status(), 409);

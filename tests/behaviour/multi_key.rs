@@ -123,6 +123,7 @@ async fn lock_all_deduplicates_keys_and_rejects_empty_list() {
     assert!(none.to_string().contains("`lock_all` needs at least one key"), "{none}");
     let once = locks
         .lock_all([] as [&str; 0])
+        .fingerprint(())
         .run_once(BELOW_DEFAULT_WAIT, async { Ok::<_, ()>(()) });
     let none = once.await.unwrap_err();
     assert!(none.to_string().contains("`lock_all` needs at least one key"), "{none}");

@@ -20,7 +20,15 @@ async fn job(locks: &LockManager, ran: &Count) -> Result<Result<u32, BodyError>,
         ran.add();
         Ok(ran.get())
     };
-    soon("the job", locks.lock(KEY).wait(BELOW_DEFAULT_WAIT).run_once(DAY, body)).await
+    soon(
+        "the job",
+        locks
+            .lock(KEY)
+            .wait(BELOW_DEFAULT_WAIT)
+            .fingerprint(())
+            .run_once(DAY, body),
+    )
+    .await
 }
 
 #[tokio::test]
@@ -31,7 +39,10 @@ async fn success_is_returned_to_later_calls_without_running() {
             assert_eq!(job(locks, &ran).await.unwrap().unwrap(), 1);
         }
         let at_once = fixture.manager().lock(KEY).wait(Duration::ZERO);
-        let again = at_once.run_once(DAY, async { Ok::<u32, BodyError>(7) }).await;
+        let again = at_once
+            .fingerprint(())
+            .run_once(DAY, async { Ok::<u32, BodyError>(7) })
+            .await;
         assert_eq!(again.unwrap().unwrap(), 1);
         assert!(!held(fixture.manager(), KEY).await);
     })
@@ -49,7 +60,7 @@ async fn error_panic_and_cancellation_are_not_cached() {
                     inside.signal();
                     end(how).await
                 };
-                locks.lock(KEY).run_once(DAY, body).await
+                locks.lock(KEY).fingerprint(()).run_once(DAY, body).await
             });
             gate.entered().await;
             if how == End::Cancelled {
@@ -74,7 +85,7 @@ async fn result_returned_after_lost_lease_is_not_cached() {
             assert!(current().unwrap().extend().await.unwrap_err().is_lost());
             Ok::<u32, BodyError>(7)
         };
-        let first = one.lock(KEY).continue_when_lost().run_once(DAY, body);
+        let first = one.lock(KEY).continue_when_lost().fingerprint(()).run_once(DAY, body);
         assert_eq!(first.await.unwrap().unwrap(), 7);
         assert_eq!(job(two, &Count::default()).await.unwrap().unwrap(), 1);
     })
@@ -91,10 +102,13 @@ async fn first_result_wins_although_its_lock_has_a_successor() {
                 // The first holder does not notice this, because no renewal is due.
                 fixture.another_manager().force_release(KEY).await.unwrap();
                 let gate = gates[number].clone();
-                calls.push(Some(spawn(locks.lock(KEY).ttl(DAY).run_once(DAY, async move {
-                    gate.pass().await;
-                    Ok::<usize, ()>(number)
-                }))));
+                calls.push(Some(spawn(locks.lock(KEY).ttl(DAY).fingerprint(()).run_once(
+                    DAY,
+                    async move {
+                        gate.pass().await;
+                        Ok::<usize, ()>(number)
+                    },
+                ))));
                 gates[number].entered().await;
             }
             for number in [first, 1 - first] {
@@ -105,6 +119,7 @@ async fn first_result_wins_although_its_lock_has_a_successor() {
             let repeat = fixture
                 .manager()
                 .lock(KEY)
+                .fingerprint(())
                 .run_once(DAY, async { Err::<usize, ()>(()) });
             assert_eq!(repeat.await.unwrap(), Ok(first));
             fixture.manager().forget(KEY).await.unwrap();
@@ -119,7 +134,10 @@ async fn zero_wait_call_conflicts_while_lock_is_held() {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _runs = one.lock(KEY).acquire().await.unwrap();
         let request = two.lock(KEY).wait(Duration::ZERO);
-        let refused = request.run_once(DAY, async { Ok::<u32, BodyError>(1) }).await;
+        let refused = request
+            .fingerprint(())
+            .run_once(DAY, async { Ok::<u32, BodyError>(1) })
+            .await;
         assert!(refused.unwrap_err().is_conflict());
     })
     .await;
@@ -134,14 +152,26 @@ async fn result_is_removed_by_expiry_and_by_forget() {
             ran.add();
             Ok::<(), BodyError>(())
         };
-        locks.lock(KEY).run_once(ms(200), body).await.unwrap().unwrap();
+        locks
+            .lock(KEY)
+            .fingerprint(())
+            .run_once(ms(200), body)
+            .await
+            .unwrap()
+            .unwrap();
         let again = async {
             while ran.get() == 1 {
                 let body = async {
                     ran.add();
                     Ok::<(), BodyError>(())
                 };
-                locks.lock(KEY).run_once(DAY, body).await.unwrap().unwrap();
+                locks
+                    .lock(KEY)
+                    .fingerprint(())
+                    .run_once(DAY, body)
+                    .await
+                    .unwrap()
+                    .unwrap();
             }
         };
         within(BELOW_DEFAULT_WAIT, "the result is forgotten", again).await;
@@ -157,7 +187,13 @@ async fn result_of_another_type_fails_without_running_body() {
     each_backend_or_store(async |fixture| {
         let (locks, ran) = (fixture.manager(), Count::default());
         let text = async { Ok::<String, BodyError>("ninety rows".to_owned()) };
-        locks.lock(KEY).run_once(DAY, text).await.unwrap().unwrap();
+        locks
+            .lock(KEY)
+            .fingerprint(())
+            .run_once(DAY, text)
+            .await
+            .unwrap()
+            .unwrap();
         let unreadable = job(locks, &ran).await.unwrap_err();
         assert!(matches!(unreadable, LockError::UnreadableResult { .. }), "{unreadable}");
         assert!(unreadable.to_string().contains("`LockManager::forget`"), "{unreadable}");
@@ -179,6 +215,7 @@ async fn run_once_rejects_incompatible_options() {
         ("lock_all", locks.lock_all([KEY, "b"])),
     ] {
         let refused = request
+            .fingerprint(())
             .run_once(DAY, async { Ok::<(), BodyError>(()) })
             .await
             .unwrap_err();
@@ -187,6 +224,7 @@ async fn run_once_rejects_incompatible_options() {
     for duration in [Duration::ZERO, Duration::MAX] {
         let refused = locks
             .lock(KEY)
+            .fingerprint(())
             .run_once(duration, async { Ok::<(), BodyError>(()) })
             .await;
         let refused = refused.unwrap_err();
@@ -280,9 +318,19 @@ async fn fingerprints_are_compared_only_when_both_are_set() {
         );
         assert!(!(error.is_conflict() || error.is_unavailable() || error.is_lost() || error.is_reentered()));
         let body = || async { Ok::<_, ()>(String::new()) };
-        assert_eq!(locks.lock("payment").run_once(DAY, body()).await.unwrap().unwrap(), "5");
+        assert_eq!(
+            locks
+                .lock("payment")
+                .fingerprint(())
+                .run_once(DAY, body())
+                .await
+                .unwrap()
+                .unwrap(),
+            "5"
+        );
         let before_deploy = locks
             .lock("refund")
+            .fingerprint(())
             .run_once(DAY, async { Ok::<_, ()>("6".to_owned()) });
         before_deploy.await.unwrap().unwrap();
         let after_deploy = locks.lock("refund").fingerprint("6").run_once(DAY, body());
@@ -294,6 +342,24 @@ async fn fingerprints_are_compared_only_when_both_are_set() {
         assert!(is_named, "{unused}");
     })
     .await;
+}
+
+#[tokio::test]
+async fn run_once_needs_a_fingerprint_and_unit_means_none() {
+    let locks = LockManager::in_memory();
+    let body = |receipt| async move { Ok::<u8, ()>(receipt) };
+    let refused = locks.lock("a").run_once(DAY, body(1)).await.unwrap_err();
+    let is_named = matches!(refused, LockError::InvalidOption { option, .. } if option == "fingerprint");
+    assert!(
+        is_named && refused.to_string().contains("`.fingerprint(())`"),
+        "{refused}"
+    );
+    let first = locks.lock("a").fingerprint(()).run_once(DAY, body(2));
+    assert_eq!(first.await.unwrap(), Ok(2));
+    let repeat = locks.lock("a").fingerprint("any").run_once(DAY, body(3));
+    assert_eq!(repeat.await.unwrap(), Ok(2));
+    assert!(!is_same_request(serde_json::Value::Null, 7.into()).await);
+    assert!(!is_same_request(None, Some(7)).await);
 }
 
 /// Returns whether a call with the fingerprint `second` gets the result of a call with `first`.
@@ -362,13 +428,20 @@ async fn fingerprint_borrows_its_values_and_is_checked_before_any_request() {
 async fn result_is_cached_even_if_nested_guard_outlives_body() {
     each_backend_or_store(async |fixture| {
         let (locks, mut kept) = (fixture.manager(), None);
-        let first = locks.lock("job").run_once(DAY, async {
+        let first = locks.lock("job").fingerprint(()).run_once(DAY, async {
             kept = Some(locks.lock("job").reentrant().acquire().await?);
             Ok::<_, LockError>(1)
         });
         first.await.unwrap().unwrap();
         let second = fixture.another_manager().lock("job").wait(Duration::ZERO);
-        assert_eq!(second.run_once(DAY, async { Ok::<_, ()>(2) }).await.unwrap(), Ok(1));
+        assert_eq!(
+            second
+                .fingerprint(())
+                .run_once(DAY, async { Ok::<_, ()>(2) })
+                .await
+                .unwrap(),
+            Ok(1)
+        );
         assert!(locks.inspect("job").await.unwrap().is_some());
         kept.unwrap().release().await.unwrap();
     })

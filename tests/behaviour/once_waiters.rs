@@ -23,7 +23,7 @@ async fn one_waiter_runs_after_failure_and_others_get_its_result() {
                     gate.pass().await;
                     if fails { Err(BodyError::Failed) } else { Ok(ran.get()) }
                 };
-                request.run_once(DAY, body).await
+                request.fingerprint(()).run_once(DAY, body).await
             })
         };
         let first = call(fixture.manager(), true);
@@ -54,7 +54,7 @@ async fn cache_hit_releases_lock_despite_hold_at_least() {
     each_backend(async |fixture| {
         let (one, two, ran) = (fixture.manager(), fixture.another_manager(), Count::default());
         let (began, has_begun) = tokio::sync::oneshot::channel();
-        let first = one.lock("job").run_once(DAY, async {
+        let first = one.lock("job").fingerprint(()).run_once(DAY, async {
             began.send(()).unwrap();
             lock_tests::until_waited_for(one, "job").await;
             Ok::<_, ()>(())
@@ -65,7 +65,11 @@ async fn cache_hit_releases_lock_despite_hold_at_least() {
                 ran.add();
                 Ok::<_, ()>(())
             };
-            two.lock("job").hold_at_least(DAY).run_once(DAY, body).await
+            two.lock("job")
+                .hold_at_least(DAY)
+                .fingerprint(())
+                .run_once(DAY, body)
+                .await
         };
         let (first, second) = tokio::join!(first, second);
         assert_eq!((first.unwrap(), second.unwrap(), ran.get()), (Ok(()), Ok(()), 0));

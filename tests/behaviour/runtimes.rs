@@ -131,7 +131,10 @@ fn calls_in_one_poll(locks: &LockManager) {
     block_on(retries(locks, 0)).unwrap();
     assert_eq!(block_on(skips(locks, 0)).unwrap(), Some(0));
     assert!(matches!(block_on(queues(locks, 0)), Ok(Outcome::Done(_))));
-    let once = locks.lock("once").run_once(LONG, async { Ok::<_, ()>(7) });
+    let once = locks
+        .lock("once")
+        .fingerprint(())
+        .run_once(LONG, async { Ok::<_, ()>(7) });
     assert_eq!(block_on(once).unwrap(), Ok(7));
     assert!(block_on(locks.forget("once")).unwrap());
 

@@ -89,7 +89,7 @@ impl Case {
         let request = locks.lock(&self.name);
         match self.work {
             Work::Call => request.run(self.body(&locks)).await?,
-            Work::Once => request.run_once(LONG, self.body(&locks)).await?,
+            Work::Once => request.fingerprint(()).run_once(LONG, self.body(&locks)).await?,
             Work::Tick => {
                 locks
                     .schedule(&self.name)

@@ -142,7 +142,11 @@ async fn result_that_is_not_cached_logs_warning() {
         current_lease().lost().await;
         Ok::<u32, ()>(7)
     };
-    let call = locks.lock(key).continue_when_lost().run_once(TIMEOUT, body);
+    let call = locks
+        .lock(key)
+        .continue_when_lost()
+        .fingerprint(())
+        .run_once(TIMEOUT, body);
     assert_eq!(call.await.unwrap(), Ok(7));
     until_warning(key, "may not have been cached").await;
 }

@@ -22,10 +22,16 @@ fn nested(levels: usize) -> Value {
 /// Returns what a second call gets after a first one has returned `value`.
 async fn repeat<T: Serialize + DeserializeOwned>(locks: &LockManager, value: T) -> Result<T, LockError> {
     locks.forget("value").await.unwrap();
-    let first = locks.lock("value").run_once(LONG, async { Ok::<_, ()>(value) });
+    let first = locks
+        .lock("value")
+        .fingerprint(())
+        .run_once(LONG, async { Ok::<_, ()>(value) });
     assert!(first.await.unwrap().is_ok());
     assert!(!held(locks, "value").await);
-    let second = locks.lock("value").run_once(LONG, async { Err("it ran again") });
+    let second = locks
+        .lock("value")
+        .fingerprint(())
+        .run_once(LONG, async { Err("it ran again") });
     second.await.map(Result::unwrap)
 }
 

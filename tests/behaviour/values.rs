@@ -18,10 +18,14 @@ use crate::each_backend_or_store;
 /// Returns what a second call gets after a first one has returned `value`.
 async fn cached<T: Serialize + DeserializeOwned>(locks: &LockManager, value: T) -> Result<T, LockError> {
     locks.forget("value").await.unwrap();
-    let first = locks.lock("value").run_once(LONG, async { Ok::<_, ()>(value) });
+    let first = locks
+        .lock("value")
+        .fingerprint(())
+        .run_once(LONG, async { Ok::<_, ()>(value) });
     assert!(first.await.unwrap().is_ok());
     let second = locks
         .lock("value")
+        .fingerprint(())
         .run_once(LONG, async { Err::<T, _>("it ran again") });
     second.await.map(Result::unwrap)
 }
@@ -248,6 +252,7 @@ async fn unserializable_success_still_prevents_second_run() {
             fixture
                 .manager()
                 .lock("panic")
+                .fingerprint(())
                 .run_once(LONG, async { Ok::<_, ()>(Unstorable::Panics) })
         };
         assert!(spawn(call()).await.unwrap_err().is_panic());
@@ -338,7 +343,10 @@ async fn field_that_cannot_be_deserialized_is_named_without_its_value() {
 async fn result_of_another_type_is_not_quoted() {
     let locks = LockManager::in_memory();
     cached(&locks, "secret".to_owned()).await.unwrap();
-    let repeat = locks.lock("value").run_once(LONG, async { Ok::<_, ()>(Status::Open) });
+    let repeat = locks
+        .lock("value")
+        .fingerprint(())
+        .run_once(LONG, async { Ok::<_, ()>(Status::Open) });
     let text = format!("{:?}", repeat.await.unwrap_err());
     assert!(text.contains("unknown variant") && !text.contains("secret"), "{text}");
 }
@@ -349,7 +357,10 @@ async fn after_deploy<T: Serialize + DeserializeOwned>(
     old: impl Serialize + DeserializeOwned,
 ) -> Result<T, LockError> {
     cached(locks, old).await.unwrap();
-    let repeat = locks.lock("value").run_once(LONG, async { Err("it ran again") });
+    let repeat = locks
+        .lock("value")
+        .fingerprint(())
+        .run_once(LONG, async { Err("it ran again") });
     repeat.await.map(Result::unwrap)
 }
 

@@ -31,7 +31,7 @@ async fn concurrent_reads_of_large_cached_result_share_one_reply() {
     let locks = LockManager::connect(proxy.url()).await.unwrap();
     let call = async |text: String| {
         let body = async { Ok::<_, ()>(text) };
-        let output = polling_request(&locks).run_once(LONG, body).await;
+        let output = polling_request(&locks).fingerprint(()).run_once(LONG, body).await;
         assert_eq!(output.unwrap().unwrap().len(), SIZE);
     };
     call("x".repeat(SIZE)).await;
@@ -57,12 +57,17 @@ async fn distant_waiter_gets_cached_result_while_lock_stays_held() {
             let mut waiter = None;
             let body = async {
                 let never = async { Err::<u64, _>(()) };
-                waiter = Some(spawn(request(other).run_once(LONG, never)));
+                waiter = Some(spawn(request(other).fingerprint(()).run_once(LONG, never)));
                 tokio::time::sleep(ms(step * RTT / 4)).await;
                 runs.fetch_add(1, Ordering::SeqCst);
                 Ok::<_, ()>(step)
             };
-            request(locks).run_once(LONG, body).await.unwrap().unwrap();
+            request(locks)
+                .fingerprint(())
+                .run_once(LONG, body)
+                .await
+                .unwrap()
+                .unwrap();
             let output = within(SOON, topology.name(), waiter.unwrap()).await;
             assert_eq!(output.unwrap().unwrap(), Ok(step));
         };
@@ -76,7 +81,11 @@ async fn distant_waiter_gets_cached_result_while_lock_stays_held() {
 async fn cache_hit_does_not_queue_behind_other_waiters() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.manager();
-        let call = |value: u8| request(locks).run_once(LONG, async move { Ok::<_, ()>(value) });
+        let call = |value: u8| {
+            request(locks)
+                .fingerprint(())
+                .run_once(LONG, async move { Ok::<_, ()>(value) })
+        };
         assert_eq!(call(1).await.unwrap(), Ok(1));
         let _holder = request(locks).acquire().await.unwrap();
         let _plain = start_waiter(request(locks));

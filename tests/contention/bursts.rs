@@ -151,11 +151,14 @@ async fn all_waiters_of_once_get_result_together() {
         let (finish, finished) = oneshot::channel::<()>();
         let finished = Mutex::new(Some(finished));
         let call = |locks| {
-            request(locks).backoff(ms(100), ms(200)).run_once(LONG, async {
-                runs.fetch_add(1, Ordering::SeqCst);
-                let finished = finished.lock().unwrap().take();
-                finished.expect("the body runs once").await.map(|()| 7)
-            })
+            request(locks)
+                .backoff(ms(100), ms(200))
+                .fingerprint(())
+                .run_once(LONG, async {
+                    runs.fetch_add(1, Ordering::SeqCst);
+                    let finished = finished.lock().unwrap().take();
+                    finished.expect("the body runs once").await.map(|()| 7)
+                })
         };
         let managers = [fixture.manager(), fixture.another_manager()];
         let mut calls = Box::pin(join_all(managers.into_iter().cycle().take(CROWD).map(call)));
@@ -173,10 +176,19 @@ async fn waiting_processes_read_cached_result_without_acquiring() {
     each_backend(async |fixture| {
         let third = fixture.builder().connect().await.unwrap();
         let (finish, finished) = oneshot::channel::<()>();
-        let mut first = Box::pin(request(fixture.manager()).hold_at_least(LONG).run_once(LONG, finished));
+        let mut first = Box::pin(
+            request(fixture.manager())
+                .hold_at_least(LONG)
+                .fingerprint(())
+                .run_once(LONG, finished),
+        );
         let is_held = async || third.inspect("job").await.unwrap().is_some();
         poll_until(&mut first, eventually("the lock is held", TIMEOUT, is_held)).await;
-        let wait = |locks| request(locks).run_once(LONG, async { Err::<(), _>("the body ran again") });
+        let wait = |locks| {
+            request(locks)
+                .fingerprint(())
+                .run_once(LONG, async { Err::<(), _>("the body ran again") })
+        };
         let mut others = Box::pin(join_all([fixture.another_manager(), &third].map(wait)));
         poll_until(&mut others, until_calls_wait(&third, 2)).await;
         finish.send(()).unwrap();
@@ -237,7 +249,7 @@ async fn waiter_blocked_on_second_key_delays_no_later_waiter() {
 async fn waiter_keeps_queue_position_during_cache_hits() {
     let fixture = Fixture::remote(Topology::Postgres, ms(10)).await;
     let (locks, others) = (fixture.manager(), fixture.another_manager());
-    let replay = || request(locks).run_once(LONG, async { Ok::<_, ()>(()) });
+    let replay = || request(locks).fingerprint(()).run_once(LONG, async { Ok::<_, ()>(()) });
     replay().await.unwrap().unwrap();
     let holder = hold(others).await;
     let refund = start_waiter(request(locks));

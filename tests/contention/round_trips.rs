@@ -56,7 +56,7 @@ async fn once_takes_two_round_trips_and_cache_hit_takes_one() {
         let call = async |number: u32| {
             let body = async { Ok::<_, ()>(runs.fetch_add(1, Ordering::SeqCst)) };
             let request = locks.lock(format!("job:{number}")).wait(LONG);
-            assert_eq!(request.run_once(LONG, body).await.unwrap(), Ok(number));
+            assert_eq!(request.fingerprint(()).run_once(LONG, body).await.unwrap(), Ok(number));
         };
         assert_round_trips("a first run", fixture, 2, async || {
             call(runs.load(Ordering::SeqCst)).await

@@ -119,6 +119,7 @@ async fn redlock_rejects_unsupported_options_without_connecting() {
         locks.lock_all(["a", "b"]).permits(2).acquire().await.unwrap_err(),
         locks
             .lock("job")
+            .fingerprint(())
             .run_once(LONG, async { Ok::<_, ()>(()) })
             .await
             .unwrap_err(),

@@ -54,6 +54,7 @@ async fn outage(topology: Topology, set_outage: fn(&Proxy, bool)) {
         let once = locks
             .lock("a")
             .wait(Duration::ZERO)
+            .fingerprint(())
             .run_once(LONG, async { Ok::<_, ()>(()) });
         assert!(once.now_or_never().unwrap().unwrap_err().is_unavailable());
     }

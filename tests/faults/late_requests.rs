@@ -217,7 +217,13 @@ async fn renewal_arriving_after_result_does_not_shorten_hold_at_least(backend: B
         proxy.hold_back();
         Ok::<_, ()>(())
     };
-    request.hold_at_least(LONG).run_once(LONG, body).await.unwrap().unwrap();
+    request
+        .hold_at_least(LONG)
+        .fingerprint(())
+        .run_once(LONG, body)
+        .await
+        .unwrap()
+        .unwrap();
     // Let the manager repeat its release first.
     tokio::time::sleep(ms(4_000)).await;
     proxy.let_through();

@@ -80,13 +80,19 @@ async fn result_is_stored_in_background_after_call_gives_up(backend: Backend) {
         fixture.proxies().iter().for_each(refuse);
         Ok::<_, ()>(1)
     };
-    let first = within(QUICKLY, "the call ends", locks.lock("a").ttl(LONG).run_once(LONG, body)).await;
+    let first = within(
+        QUICKLY,
+        "the call ends",
+        locks.lock("a").ttl(LONG).fingerprint(()).run_once(LONG, body),
+    )
+    .await;
     assert_eq!(first.unwrap(), Ok(1));
     fixture.proxies().iter().for_each(|proxy| proxy.refuse(false));
     let repeat = fixture
         .manager()
         .lock("a")
         .wait(TIMEOUT)
+        .fingerprint(())
         .run_once(LONG, async { Ok::<_, ()>(2) });
     assert_eq!(repeat.await.unwrap(), Ok(1));
 }

@@ -213,7 +213,10 @@ async fn commands_in_permission_error_suffice_for_results_schedules_and_leaders(
     let locks = user(&server, &commands_in(advice), &[KEYS, CHANNELS]).await;
     server.cli(&["ACL", "LOG", "RESET"]);
     for number in [1, 2] {
-        let call = locks.lock("payment").run_once(LONG, async { Ok::<u8, ()>(number) });
+        let call = locks
+            .lock("payment")
+            .fingerprint(())
+            .run_once(LONG, async { Ok::<u8, ()>(number) });
         assert_eq!(call.await.unwrap(), Ok(1));
     }
     assert!(locks.forget("payment").await.unwrap());

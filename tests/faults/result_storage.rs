@@ -30,7 +30,14 @@ async fn replica(locks: LockManager, successes: Arc<Successes>) -> Vec<usize> {
             Ok::<_, LockError>(night * 7)
         };
         let request = locks.lock(format!("nightly:{night}"));
-        results.push(request.run_once(REMEMBERED, job).await.unwrap().unwrap());
+        results.push(
+            request
+                .fingerprint(())
+                .run_once(REMEMBERED, job)
+                .await
+                .unwrap()
+                .unwrap(),
+        );
     }
     results
 }
@@ -80,6 +87,7 @@ async fn server_that_fills_up_during_body_stores_result() {
     for result in [7, 8] {
         let single = locks
             .lock("job")
+            .fingerprint(())
             .run_once(REMEMBERED, async { Ok::<_, LockError>(body(result).await) });
         assert_eq!(within(SOON, "the call", single).await.unwrap().unwrap(), 7);
         set_full("0");
@@ -104,10 +112,13 @@ async fn lock_is_held_until_refusing_server_stores_result() {
         lock_tests::eventually("the result is refused", TIMEOUT, is_refused).await;
     };
     // The call is cancelled while it retries storing the result.
-    lock_tests::poll_until(locks.lock("job").run_once(REMEMBERED, job), refusals).await;
+    lock_tests::poll_until(locks.lock("job").fingerprint(()).run_once(REMEMBERED, job), refusals).await;
     assert!(server.exists("lock:job"));
     server.cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
-    let again = locks.lock("job").run_once(REMEMBERED, async { Ok::<_, LockError>(8) });
+    let again = locks
+        .lock("job")
+        .fingerprint(())
+        .run_once(REMEMBERED, async { Ok::<_, LockError>(8) });
     assert_eq!(again.await.unwrap().unwrap(), 7);
 }
 
@@ -132,11 +143,16 @@ async fn result_is_stored_after_outage_that_outlasts_its_lease() {
         };
         let first = fixture.manager().lock("job").ttl(TTL).never_renew();
         assert_eq!(
-            tokio::join!(first.run_once(REMEMBERED, body), recover).0.unwrap(),
+            tokio::join!(first.fingerprint(()).run_once(REMEMBERED, body), recover)
+                .0
+                .unwrap(),
             Ok(1)
         );
         let repeat = fixture.another_manager().lock("job");
-        let repeat = repeat.run_once(REMEMBERED, async { Ok::<u32, ()>(2) }).await;
+        let repeat = repeat
+            .fingerprint(())
+            .run_once(REMEMBERED, async { Ok::<u32, ()>(2) })
+            .await;
         assert_eq!(repeat.unwrap(), Ok(1), "{topology:?}");
     };
     tokio::join!(test(Topology::Redis), test(Topology::Postgres));
@@ -177,7 +193,7 @@ async fn late_renewal_reply_does_not_release_before_result_is_stored() {
         }
     };
     let (send_end, end) = oneshot::channel();
-    let first = request().run_once(REMEMBERED, async {
+    let first = request().fingerprint(()).run_once(REMEMBERED, async {
         // The server refuses the result, and the body ends while a renewal's reply is in flight.
         while !server.cli(&["INFO", "commandstats"]).contains("cmdstat_pexpire") {
             sleep(ms(1)).await;
@@ -193,7 +209,7 @@ async fn late_renewal_reply_does_not_release_before_result_is_stored() {
     lock_tests::poll_until(first, retries).await;
     assert!(server.exists("lock:job"));
     server.cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
-    let second = request().run_once(REMEMBERED, async { Ok::<_, ()>(2) });
+    let second = request().fingerprint(()).run_once(REMEMBERED, async { Ok::<_, ()>(2) });
     assert_eq!(second.await.unwrap(), Ok(1));
 }
 
@@ -205,6 +221,7 @@ async fn unconfirmed_result_that_has_released_lock_is_no_loss(backend: Backend) 
     let pay = |key| manager.lock(key).ttl(ttl);
     // Load the script, so that the next result is stored by its first request.
     pay("before")
+        .fingerprint(())
         .run_once(ttl, async { Ok::<_, ()>(()) })
         .await
         .unwrap()
@@ -218,7 +235,7 @@ async fn unconfirmed_result_that_has_released_lock_is_no_loss(backend: Backend) 
         tokio::time::sleep(ttl).await;
         proxy.swallow_replies(false);
     };
-    let (paid, ()) = tokio::join!(pay("pay").run_once(TIMEOUT, body), recover);
+    let (paid, ()) = tokio::join!(pay("pay").fingerprint(()).run_once(TIMEOUT, body), recover);
     assert_eq!(paid.unwrap(), Ok(7));
     assert!(!server.is_held("lock:pay"));
 }
@@ -250,8 +267,11 @@ async fn large_result_is_stored_after_two_broken_connections() {
         proxy.thaw();
     };
     let body = async { Ok::<_, ()>(value.clone()) };
-    let (first, ()) = tokio::join!(locks.lock("job").run_once(REMEMBERED, body), cut_twice);
+    let (first, ()) = tokio::join!(locks.lock("job").fingerprint(()).run_once(REMEMBERED, body), cut_twice);
     first.unwrap().unwrap();
-    let repeat = locks.lock("job").run_once(REMEMBERED, async { Err::<String, _>(()) });
+    let repeat = locks
+        .lock("job")
+        .fingerprint(())
+        .run_once(REMEMBERED, async { Err::<String, _>(()) });
     assert!(repeat.await.unwrap() == Ok(value));
 }

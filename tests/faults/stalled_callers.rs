@@ -27,11 +27,12 @@ async fn result_is_stored_while_caller_thread_is_blocked() {
             let call = other
                 .lock("job")
                 .wait(TIMEOUT)
+                .fingerprint(())
                 .run_once(LONG, async { Ok::<u8, ()>(2) });
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(call)
         });
-        let call = locks.lock("job").ttl(TTL).run_once(LONG, async {
+        let call = locks.lock("job").ttl(TTL).fingerprint(()).run_once(LONG, async {
             began.send(()).unwrap();
             until_waited_for(locks, "job").await;
             ended.send(()).unwrap();

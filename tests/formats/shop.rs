@@ -184,7 +184,12 @@ pub(crate) async fn read_grant(fixture: &Fixture, send: impl Fn()) {
 /// Returns the cached results, or caches `number`. JSON cannot hold the second one.
 async fn results(locks: &LockManager, number: u32) -> (u32, (u32, Option<()>)) {
     let body = ready(Ok::<_, LockError>((number, Some(()))));
-    let refund = locks.lock("refund").name("refund").run_once(LONG, body).await;
+    let refund = locks
+        .lock("refund")
+        .name("refund")
+        .fingerprint(())
+        .run_once(LONG, body)
+        .await;
     (
         Till(locks).charge("a:b %{ü}", number).await.unwrap(),
         refund.unwrap().unwrap(),

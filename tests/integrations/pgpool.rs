@@ -95,7 +95,14 @@ async fn jobs_and_results_are_written_on_primary() {
             tx.commit_with(7).await
         };
         for _ in 0..2 {
-            assert_eq!(locks.lock("order").run_once(TIMEOUT, Box::pin(body())).await??, 7);
+            assert_eq!(
+                locks
+                    .lock("order")
+                    .fingerprint(())
+                    .run_once(TIMEOUT, Box::pin(body()))
+                    .await??,
+                7
+            );
         }
         let jobs = || primary.sql("SELECT count(*) FROM distributed_lock.job");
         assert_eq!(jobs(), "2");

@@ -19,7 +19,13 @@ const START: &str = "start of upload ";
 /// Stores `value` as the result of `key`.
 async fn store(locks: &LockManager, key: String, ttl: Duration, value: String) -> Result<(), LockError> {
     let body = async { Ok::<_, LockError>(value) };
-    locks.lock(key).ttl(ttl).run_once(LONG, body).await?.map(drop)
+    locks
+        .lock(key)
+        .ttl(ttl)
+        .fingerprint(())
+        .run_once(LONG, body)
+        .await?
+        .map(drop)
 }
 
 async fn store_small_results(locks: &LockManager, count: usize) -> Result<(), LockError> {
@@ -29,7 +35,16 @@ async fn store_small_results(locks: &LockManager, count: usize) -> Result<(), Lo
 
 async fn assert_stored(locks: &LockManager, key: &str, value: &str) {
     let body = async { Err::<String, _>("the body ran again") };
-    assert!(locks.lock(key).run_once(LONG, body).await.unwrap().unwrap() == value);
+    assert!(
+        locks
+            .lock(key)
+            .fingerprint(())
+            .run_once(LONG, body)
+            .await
+            .unwrap()
+            .unwrap()
+            == value
+    );
 }
 
 /// Each upload gets about a seventh of the link.

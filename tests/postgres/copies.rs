@@ -30,7 +30,10 @@ async fn enqueue(server: &PostgresServer, locks: &LockManager, number: u32) {
 
 /// Returns the cached receipt of the payment, or else `receipt`.
 async fn pay(locks: &LockManager, key: &str, receipt: u32) -> u32 {
-    let paid = locks.lock(key).run_once(LONG, async { Ok::<_, ()>(receipt) });
+    let paid = locks
+        .lock(key)
+        .fingerprint(())
+        .run_once(LONG, async { Ok::<_, ()>(receipt) });
     paid.await.unwrap().unwrap()
 }
 
@@ -188,7 +191,10 @@ async fn running_manager_waits_for_each_stage_of_restore() {
     server.restart_empty();
     for sections in ["--section=pre-data", "--section=data --section=post-data"] {
         eventually("the call is refused", TIMEOUT, async || {
-            let repeat = locks.lock("payment").run_once(LONG, async { Ok::<_, ()>(2) });
+            let repeat = locks
+                .lock("payment")
+                .fingerprint(())
+                .run_once(LONG, async { Ok::<_, ()>(2) });
             repeat.await.unwrap_err().to_string().contains("finish restoring")
         })
         .await;

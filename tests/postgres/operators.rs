@@ -105,6 +105,7 @@ async fn open_transaction_on_expired_result_delays_no_other_key() {
         fixture
             .manager()
             .lock("payment")
+            .fingerprint(())
             .run_once(LONG, async { Ok::<_, ()>(7) })
     };
     pay().await.unwrap().unwrap();

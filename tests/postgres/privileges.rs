@@ -47,7 +47,10 @@ async fn use_everything(url: &str) {
     use_lock(&locks).await;
 
     for receipt in [1, 2] {
-        let paid = locks.lock("payment").run_once(LONG, async { Ok::<_, ()>(receipt) });
+        let paid = locks
+            .lock("payment")
+            .fingerprint(())
+            .run_once(LONG, async { Ok::<_, ()>(receipt) });
         assert_eq!(paid.await.unwrap(), Ok(1));
     }
 
@@ -187,7 +190,10 @@ async fn row_level_security_without_policy_for_role_is_named() {
             });
             running.worker().run_until(logged).await.unwrap();
         } else if name == "expiring_value" {
-            let once = running.lock("payment").run_once(LONG, async { Ok::<_, ()>(()) });
+            let once = running
+                .lock("payment")
+                .fingerprint(())
+                .run_once(LONG, async { Ok::<_, ()>(()) });
             assert_says(&once.await.unwrap_err(), &expected);
         }
         server.sql(&format!("CREATE POLICY ours ON {table} TO limited USING (true)"));

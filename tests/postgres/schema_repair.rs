@@ -44,7 +44,11 @@ async fn job(#[state] locks: &LockManager, number: u32) -> Result<(), LockError>
 }
 
 async fn pay(locks: &LockManager, receipt: u32) -> Result<u32, LockError> {
-    locks.lock("payment").run_once(LONG, async { Ok(receipt) }).await?
+    locks
+        .lock("payment")
+        .fingerprint(())
+        .run_once(LONG, async { Ok(receipt) })
+        .await?
 }
 
 #[tokio::test]

@@ -96,10 +96,19 @@ async fn second_result_fails_whatever_its_value() {
                 client.batch_execute("COMMIT").await.unwrap();
                 refused.map(|()| 0)
             };
-            let error = locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap_err();
+            let error = locks
+                .lock("payment")
+                .fingerprint(())
+                .run_once(LONG, body)
+                .await
+                .unwrap()
+                .unwrap_err();
             assert_says(error.as_db_error().unwrap(), "already done");
             assert_eq!(error.code().unwrap().code(), Tie::ALREADY_DONE);
-            let repeat = locks.lock("payment").run_once(LONG, async { Err::<u32, _>(()) });
+            let repeat = locks
+                .lock("payment")
+                .fingerprint(())
+                .run_once(LONG, async { Err::<u32, _>(()) });
             assert_eq!(repeat.await.unwrap().ok(), is_cached.then_some(7));
             locks.forget("payment").await.unwrap();
         }
@@ -119,7 +128,7 @@ async fn late_result_is_cached_if_transaction_of_successor_rolls_back() {
             Err::<u32, _>(Failed::AfterTie)
         };
         // The successor is not nested in this body, because it has another manager.
-        let successor = direct.lock("payment").run_once(LONG, successor);
+        let successor = direct.lock("payment").fingerprint(()).run_once(LONG, successor);
         successor.await.unwrap().unwrap_err();
         Ok::<u32, ()>(1)
     };
@@ -128,9 +137,17 @@ async fn late_result_is_cached_if_transaction_of_successor_rolls_back() {
         eventually("storing is retried", TIMEOUT, is_retried).await;
         client.batch_execute("ROLLBACK").await.unwrap();
     };
-    let first = fixture.manager().lock("payment").ttl(LONG).run_once(LONG, first);
+    let first = fixture
+        .manager()
+        .lock("payment")
+        .ttl(LONG)
+        .fingerprint(())
+        .run_once(LONG, first);
     assert_eq!(tokio::join!(first, roll_back).0.unwrap(), Ok(1));
-    let repeat = direct.lock("payment").run_once(LONG, async { Ok::<u32, ()>(3) });
+    let repeat = direct
+        .lock("payment")
+        .fingerprint(())
+        .run_once(LONG, async { Ok::<u32, ()>(3) });
     assert_eq!(repeat.await.unwrap(), Ok(1));
 }
 
@@ -149,7 +166,13 @@ async fn with_result_rejects_wrong_type_and_missing_once() {
             assert!(!too_large.contains("`Ok` type"), "{too_large}");
             Ok::<u32, LockError>(7)
         };
-        locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap();
+        locks
+            .lock("payment")
+            .fingerprint(())
+            .run_once(LONG, body)
+            .await
+            .unwrap()
+            .unwrap();
         let optional = async {
             // `()` would be read back as `None`.
             assert_says(
@@ -158,7 +181,13 @@ async fn with_result_rejects_wrong_type_and_missing_once() {
             );
             Ok::<_, LockError>(Some(()))
         };
-        locks.lock("optional").run_once(LONG, optional).await.unwrap().unwrap();
+        locks
+            .lock("optional")
+            .fingerprint(())
+            .run_once(LONG, optional)
+            .await
+            .unwrap()
+            .unwrap();
         let plain = hold(locks, "plain").await;
         assert_says(
             &plain.lease().tie().unwrap().with_result(&7).unwrap_err(),

@@ -127,7 +127,11 @@ async fn lease_is_renewed_during_slow_write_of_result() {
             tokio::time::sleep(ms(3_500)).await;
             Ok::<_, ()>(())
         };
-        request.backoff(ms(10), ms(10)).run_once(ms(600_000), charge).await
+        request
+            .backoff(ms(10), ms(10))
+            .fingerprint(())
+            .run_once(ms(600_000), charge)
+            .await
     };
     for paid in join_all([pay(&first), pay(&second)]).await {
         paid.unwrap().unwrap();

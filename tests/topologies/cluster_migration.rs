@@ -256,12 +256,16 @@ async fn cached_result_is_stored_read_and_forgotten_during_migration() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
     let mut migration = None;
-    let first = one.lock("job").run_once(LONG, async {
+    let first = one.lock("job").fingerprint(()).run_once(LONG, async {
         migration = Some(start_migration(&cluster));
         Ok::<_, ()>(1)
     });
     within(CALL_LIMIT, "the first call", first).await.unwrap().unwrap();
-    let call = |value| two.lock("job").run_once(LONG, async move { Ok::<_, ()>(value) });
+    let call = |value| {
+        two.lock("job")
+            .fingerprint(())
+            .run_once(LONG, async move { Ok::<_, ()>(value) })
+    };
     assert_eq!(call(2).await.unwrap(), Ok(1));
     assert!(two.forget("job").await.unwrap());
     assert_eq!(call(3).await.unwrap(), Ok(3));
@@ -273,9 +277,13 @@ async fn cached_result_is_stored_read_and_forgotten_during_migration() {
 async fn first_result_wins_during_migration() {
     let cluster = ClusterGroup::start();
     let [one, two] = two_managers(&cluster.url()).await;
-    let call = |value| two.lock("job").run_once(LONG, async move { Ok::<_, ()>(value) });
+    let call = |value| {
+        two.lock("job")
+            .fingerprint(())
+            .run_once(LONG, async move { Ok::<_, ()>(value) })
+    };
     let mut migration = None;
-    let late = one.lock("job").ttl(LONG).run_once(LONG, async {
+    let late = one.lock("job").ttl(LONG).fingerprint(()).run_once(LONG, async {
         two.force_release("job").await.unwrap();
         call(1).await.unwrap().unwrap();
         migration = Some(start_migration(&cluster));

@@ -34,7 +34,11 @@ async fn optional(locks: &LockManager) -> Result<(), LockError> {
 
 async fn run_once(locks: &LockManager, key: &str) -> Result<(), LockError> {
     let body = async { Ok::<_, LockError>(()) };
-    locks.lock(key).run_once(Duration::from_secs(60), body).await?
+    locks
+        .lock(key)
+        .fingerprint(())
+        .run_once(Duration::from_secs(60), body)
+        .await?
 }
 
 /// Makes each kind of call that needs a durable server.
@@ -122,7 +126,10 @@ async fn eviction_that_is_turned_on_later_refuses_only_new_calls() {
         tokio::time::sleep(NEXT_LOOK).await;
         Ok::<_, LockError>(())
     };
-    let payment = locks.lock("begun").run_once(Duration::from_secs(60), body);
+    let payment = locks
+        .lock("begun")
+        .fingerprint(())
+        .run_once(Duration::from_secs(60), body);
     payment.await.unwrap().unwrap();
     assert!(server.keys().iter().any(|key| key.contains("result:")));
 

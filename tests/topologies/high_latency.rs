@@ -141,7 +141,11 @@ async fn cached_result_is_read_despite_slow_replies() {
     for topology in [Topology::Redis, Topology::Postgres] {
         let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
         let request = |locks: &LockManager| locks.lock("job").ttl(LONG).wait(LONG);
-        let call = |value| request(fixture.manager()).run_once(LONG, async move { Ok::<u8, ()>(value) });
+        let call = |value| {
+            request(fixture.manager())
+                .fingerprint(())
+                .run_once(LONG, async move { Ok::<u8, ()>(value) })
+        };
         call(1).await.unwrap().unwrap();
         let _holder = request(fixture.another_manager()).acquire().await.unwrap();
         fixture.proxies()[0].delay(SLOW);

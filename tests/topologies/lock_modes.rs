@@ -107,7 +107,10 @@ async fn redlock_supports_multi_key_and_rejects_other_modes() {
         assert!(refused.to_string().contains("`shared` or `permits`"), "{refused}");
         assert!(matches!(refused, LockError::Unsupported { .. }) && !refused.is_unavailable());
     }
-    let once = one.lock("job").run_once(SOON, async { Ok::<(), LockError>(()) });
+    let once = one
+        .lock("job")
+        .fingerprint(())
+        .run_once(SOON, async { Ok::<(), LockError>(()) });
     let refused = within(SOON, "an error at once", once).await.unwrap_err();
     assert!(refused.to_string().contains("`once`"), "{refused}");
     assert!(matches!(refused, LockError::Unsupported { .. }));

@@ -83,7 +83,7 @@ async fn result_waits_for_replica_also_when_read_by_another() {
         link.freeze();
         Ok::<_, LockError>(1_u32)
     };
-    let mut first = pin!(one.lock("pay").run_once(LONG, body));
+    let mut first = pin!(one.lock("pay").fingerprint(()).run_once(LONG, body));
     eventually("the master has the result", TIMEOUT, async || {
         assert!(poll!(&mut first).is_pending(), "the call did not wait");
         has_key_with(&pair.master, "result:")

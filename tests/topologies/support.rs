@@ -74,7 +74,7 @@ pub(crate) async fn calls_during<F: Future>(
 /// Makes a call with `once`, whose body returns `value`.
 pub(crate) async fn run_once(manager: &LockManager, key: &str, value: u32) -> Result<u32, LockError> {
     let body = async { Ok::<_, LockError>(value) };
-    manager.lock(key).run_once(LONG, body).await?
+    manager.lock(key).fingerprint(()).run_once(LONG, body).await?
 }
 
 /// Asserts that the manager acquires and releases the lock at once.

@@ -55,7 +55,10 @@ async fn run_list_show_release_forget_and_serve_work() {
 
     let store = MySqlStore::connect(&url).await.unwrap();
     let locks = LockManager::builder().store(store).connect().await.unwrap();
-    let once = locks.lock("import").run_once(TIMEOUT * 10, async { Ok::<_, ()>(42) });
+    let once = locks
+        .lock("import")
+        .fingerprint(())
+        .run_once(TIMEOUT * 10, async { Ok::<_, ()>(42) });
     once.await.unwrap().unwrap();
     assert_exit(&url, "show import --value", 0, "value: 42");
     assert_exit(&url, "forget import --yes", 0, "deleted");

@@ -70,6 +70,7 @@ async fn contend(log: &str, url: &str) {
                 .lock(key)
                 .ttl(TTL)
                 .wait(TTL * 3)
+                .fingerprint(())
                 .run_once(SECOND * 86_400, work())
                 .await;
             sleep(SECOND.mul_f64(fastrand::f64())).await;

@@ -58,7 +58,7 @@ impl Capabilities {
     }
 
     pub(crate) fn require_transactions(&self, key: &Key) -> Result<(), LockError> {
-        if !self.has_transactions {
+        if self.database.is_none() {
             let backends = "a `LockManager` connected to the transaction's PostgreSQL database";
             return Err(LockError::unsupported(
                 Some(key),

@@ -211,8 +211,8 @@ pub(crate) struct Capabilities {
     pub(crate) records: Option<Arc<dyn RecordBackend>>,
     /// True if a lock can have several holders.
     pub(crate) has_shared_holders: bool,
-    /// True if locks and jobs can be used in the application's database transactions.
-    pub(crate) has_transactions: bool,
+    /// The name of the database, if locks and jobs can be used in the application's transactions.
+    pub(crate) database: Option<String>,
     /// True if a lease is limited to one key, because fencing tokens are not ordered across keys.
     pub(crate) has_single_keys_only: bool,
     /// The maximum number of keys in one call. `None` means no limit.

@@ -46,7 +46,7 @@ impl LockManager {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = lock_runtime::LockManager::in_memory();
     /// let day = Duration::from_secs(24 * 3600);
-    /// locks.lock("report").run_once(day, async { Ok::<_, LockError>(1) }).await??;
+    /// locks.lock("report").fingerprint(()).run_once(day, async { Ok::<_, LockError>(1) }).await??;
     /// assert!(locks.forget("report").await?);
     /// # Ok(())
     /// # }

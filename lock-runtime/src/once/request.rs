@@ -14,7 +14,8 @@ impl LockRequest {
     /// Sets the input that identifies a [`run_once`](Self::run_once) call, such as the body of an
     /// HTTP request with an idempotency key. Its SHA-256 hash is stored with the result. A later
     /// call with a different fingerprint gets [`LockError::ResultMismatch`]. Fingerprints are
-    /// compared only if both calls have one, so a deploy can safely add this option.
+    /// compared only if both calls have one, so a deploy can safely add one. Pass `()` for none, if
+    /// the key alone identifies the call.
     ///
     /// The order of a map's entries does not matter, but that of a sequence does, and a `HashSet`
     /// is a sequence in random order. If the value cannot be serialized, `run_once` returns
@@ -41,15 +42,18 @@ impl LockRequest {
     /// # }
     /// ```
     pub fn fingerprint(mut self, request: impl serde::Serialize) -> Self {
-        self.fingerprint = Some(request.fingerprint());
+        let hash = request.fingerprint();
+        // The size tells `()` from a value that is only null this time.
+        let is_unit = size_of_val(&request) == 0 && hash == ().fingerprint();
+        self.fingerprint = Some(if is_unit { None } else { Some(hash) });
         self
     }
 
     /// Runs `body` like [`run`](Self::run), unless a call for this key succeeded within the last
     /// `result_ttl`. In that case, returns the cached result without running `body`.
     ///
-    /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result
-    /// depends on.
+    /// Call [`fingerprint`](Self::fingerprint) first, with everything that the result depends on
+    /// and that the key lacks.
     ///
     /// The first `Ok` is cached for `result_ttl`, counted from the end of the call.
     /// [`LockManager::forget`](crate::LockManager::forget) removes it earlier. After an `Err`, a
@@ -70,7 +74,8 @@ impl LockRequest {
     ///
     /// // Every replica calls this each night, but `close_books` succeeds only once for each date.
     /// let three_days = Duration::from_secs(3 * 24 * 60 * 60);
-    /// let rows = locks.lock("nightly:2026-12-22").wait_forever().run_once(three_days, close_books()).await??;
+    /// let request = locks.lock("nightly:2026-12-22").wait_forever().fingerprint(());
+    /// let rows = request.run_once(three_days, close_books()).await??;
     /// # Ok(())
     /// # }
     /// ```
@@ -81,8 +86,8 @@ impl LockRequest {
     /// - [`LockError::ResultMismatch`] if the cached result has a different fingerprint.
     /// - [`LockError::UnreadableResult`] if the cached result has a different type, or its value
     ///   could not be stored.
-    /// - [`LockError::InvalidOption`] with [`shared`](Self::shared), [`permits`](Self::permits)
-    ///   above 1, [`reentrant`](Self::reentrant) or several keys.
+    /// - [`LockError::InvalidOption`] without `fingerprint`, or with [`shared`](Self::shared),
+    ///   [`permits`](Self::permits) above 1, [`reentrant`](Self::reentrant) or several keys.
     ///
     /// The inner `Result` is the output of `body`.
     ///
@@ -114,11 +119,17 @@ impl LockRequest {
             };
             return Err(LockError::invalid_option(Some(&key), option, reason));
         }
+        let Some(fingerprint) = self.fingerprint else {
+            let reason = "`run_once` needs one, or a different request with this key would get the first one's \
+                result; write `.fingerprint(&request)` before it, or `.fingerprint(())` if the key alone identifies \
+                the request";
+            return Err(LockError::invalid_option(Some(&key), "fingerprint", reason));
+        };
         let result_codec = result_codec::<Result<T, E>, T>();
         let spec = ResultSpec {
             function: None,
             request: Some(options.site.function),
-            fingerprint: self.fingerprint,
+            fingerprint,
             ttl: result_ttl,
             read_back: result_codec.read_back,
             find_renamed: result_codec.find_renamed,

@@ -50,7 +50,8 @@ pub struct LockRequest {
     pub(crate) keys: Keys,
     pub(crate) options: CallOptions,
     #[cfg(feature = "once")]
-    pub(crate) fingerprint: Option<Fingerprint>,
+    /// The inner `None` stands for `fingerprint(())`.
+    pub(crate) fingerprint: Option<Option<Fingerprint>>,
 }
 
 impl LockManager {
@@ -471,7 +472,7 @@ impl LockRequest {
     ///
     /// If the future is dropped, so is the body. A write of it may still be in flight, so an
     /// exclusive lock stays held for the time that the body had run: at least 100 ms, and at most
-    /// 2 s or the ttl. A new request of this manager waits for that time to end, even if its `wait`
+    /// 2 s or the ttl. Any request of this manager waits for that time to end, even if its `wait`
     /// is zero. Inside a [`shield`](crate::shield), the body continues.
     pub async fn run<F: Future>(self, body: F) -> Result<F::Output, LockError> {
         let (manager, keys, options) = self.without_result()?;

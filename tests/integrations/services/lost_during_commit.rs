@@ -102,7 +102,13 @@ async fn body_that_ends_with_its_commit_returns_and_caches_its_value() {
 async fn body_that_continues_when_lost_caches_value_of_its_commit() {
     let (bank, probe) = (Bank::open().await, Probe::default());
     let body = async || probe.book(&bank.pool).await?.commit_without_result().await;
-    let call = || bank.locks.lock(KEY).continue_when_lost().run_once(HOUR, body());
+    let call = || {
+        bank.locks
+            .lock(KEY)
+            .continue_when_lost()
+            .fingerprint(())
+            .run_once(HOUR, body())
+    };
     probe.lose_during_commit(&bank, call()).await.unwrap().unwrap();
     call().await.unwrap().unwrap();
     assert_eq!(bank.receipts(), "1");
@@ -156,7 +162,7 @@ async fn stopped_body_returns_value_of_commit_with() {
         probe.book(&bank.pool).await?.commit_with(2).await?;
         pending::<sqlx::Result<i64>>().await
     };
-    let call = bank.locks.lock(KEY).run_once(HOUR, body);
+    let call = bank.locks.lock(KEY).fingerprint(()).run_once(HOUR, body);
     assert_eq!(probe.lose_during_commit(&bank, call).await.unwrap().unwrap(), 2);
 }
 

@@ -89,7 +89,16 @@ async fn quotes_in_keys_and_results_are_escaped() {
                 .commit_with(text.to_owned())
                 .await
         };
-        assert_eq!(bank.locks.lock(text).run_once(HOUR, body).await.unwrap().unwrap(), text);
+        assert_eq!(
+            bank.locks
+                .lock(text)
+                .fingerprint(())
+                .run_once(HOUR, body)
+                .await
+                .unwrap()
+                .unwrap(),
+            text
+        );
     }
     assert!(bank.locks.forget(text).await.unwrap());
 }
@@ -127,12 +136,19 @@ async fn transaction_retried_after_lost_reply_is_booked_once() {
     let error = bank
         .locks
         .lock("a")
+        .fingerprint(())
         .run_once(HOUR, retrying)
         .await
         .unwrap()
         .unwrap_err();
     assert!(error.to_string().contains("already done"), "{error}");
-    bank.locks.lock("a").run_once(HOUR, attempt()).await.unwrap().unwrap();
+    bank.locks
+        .lock("a")
+        .fingerprint(())
+        .run_once(HOUR, attempt())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(bank.receipts(), "1");
 }
 
@@ -169,7 +185,12 @@ async fn committed_result_notifies_all_waiting_processes() {
         let mut others = Vec::new();
         for count in 1..=3 {
             let locks = LockManager::connect(bank.server.url()).await.unwrap();
-            let mut call = Box::pin(locks.lock("payment:1:a").run_once(HOUR, async { Ok::<i64, ()>(0) }));
+            let mut call = Box::pin(
+                locks
+                    .lock("payment:1:a")
+                    .fingerprint(())
+                    .run_once(HOUR, async { Ok::<i64, ()>(0) }),
+            );
             let waits = format!("SELECT count(*) = {count} FROM distributed_lock.waiter");
             // This call is not polled again, so it cannot be the one that notifies the next waiter.
             poll_until(&mut call, bank.until(&waits)).await;
@@ -263,7 +284,13 @@ async fn failed_rolled_back_or_dropped_transaction_writes_nothing() {
         drop(booked().await);
         Err::<i64, ()>(())
     };
-    bank.locks.lock("b").run_once(HOUR, body).await.unwrap().unwrap_err();
+    bank.locks
+        .lock("b")
+        .fingerprint(())
+        .run_once(HOUR, body)
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_idle(&bank.pool).await;
     assert_eq!(bank.receipts(), "");
     assert!(!bank.locks.forget("b").await.unwrap());
@@ -342,7 +369,13 @@ async fn commit_is_refused_until_result_is_committed() {
         booked(&bank.pool).await.commit_with(7).await?;
         booked(&bank.pool).await.commit().await.map(|()| 7)
     };
-    bank.locks.lock("a").run_once(HOUR, body).await.unwrap().unwrap();
+    bank.locks
+        .lock("a")
+        .fingerprint(())
+        .run_once(HOUR, body)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(bank.receipts(), "2 4 5");
     assert_idle(&bank.pool).await;
 }
@@ -358,7 +391,13 @@ async fn commit_is_still_refused_after_failed_commit_with() {
         assert_says(source(&refused), "`tx.commit_with(result)`");
         booked(&bank.pool).await.commit_with(7).await
     };
-    bank.locks.lock("a").run_once(HOUR, body).await.unwrap().unwrap();
+    bank.locks
+        .lock("a")
+        .fingerprint(())
+        .run_once(HOUR, body)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(bank.receipts(), "3");
 }
 
@@ -381,8 +420,82 @@ async fn commit_is_refused_wherever_once_stands_in_stack() {
     assert_eq!(bank.receipts(), "");
 }
 
+async fn commit_booking(bank: &Bank) -> sqlx::Result<()> {
+    Box::pin(async { booked(&bank.pool).await.commit().await }).await
+}
+
 #[tokio::test]
-async fn commit_is_accepted_where_commit_with_could_store_nothing() {
+async fn commit_of_nested_call_is_refused_until_its_caller_has_a_result() {
+    let bank = Bank::open().await;
+    let builder = LockManager::builder().url(bank.server.url()).namespace("other:");
+    let other_manager = builder.connect().await.unwrap();
+    let helpers = || {
+        [
+            bank.locks.lock("nested"),
+            bank.locks.lock("a").reentrant(),
+            other_manager.lock("nested"),
+        ]
+    };
+    let body = async {
+        for helper in helpers() {
+            let refused = helper.run(commit_booking(&bank)).await.unwrap();
+            assert_says(source(&refused), "stack both attributes");
+            assert_says(source(&refused), "`tx.commit_without_result()`");
+        }
+        let safe_to_repeat = async { booked(&bank.pool).await.commit_without_result().await };
+        bank.locks.lock("nested").run(safe_to_repeat).await.unwrap()?;
+        booked(&bank.pool).await.commit_with(()).await?;
+        for helper in helpers() {
+            helper.run(commit_booking(&bank)).await.unwrap()?;
+        }
+        sqlx::Result::Ok(())
+    };
+    let request = bank.locks.lock("a").fingerprint(());
+    request.run_once(HOUR, Box::pin(body)).await.unwrap().unwrap();
+    assert_eq!(bank.receipts(), "4 5 6 7 8");
+}
+
+#[tokio::test]
+async fn transaction_that_sql_has_ended_stores_no_result_and_no_job() {
+    let bank = Bank::open().await;
+    let pay = async |statement: &'static str| {
+        let body = async {
+            let mut tx = booked(&bank.pool).await;
+            tx.execute(statement).await?;
+            let enqueued = tx.enqueue(send_mail("a")).await.map(drop);
+            sqlx::Result::Ok((enqueued, tx.commit_with(statement.to_owned()).await))
+        };
+        let mut outcomes = None;
+        let body = async {
+            body.await
+                .map(|both| outcomes = Some(both))
+                .map(|()| statement.to_owned())
+        };
+        let request = bank.locks.lock("a").fingerprint(());
+        request.run_once(HOUR, body).await.unwrap().unwrap();
+        outcomes.expect("no result was cached")
+    };
+    for statement in ["ROLLBACK", "ROLLBACK AND CHAIN", "ROLLBACK; BEGIN"] {
+        let (enqueued, committed) = pay(statement).await;
+        assert_says(source(&enqueued), "has ended this transaction");
+        assert!(committed.is_err());
+        let untied = async {
+            let mut tx = booked(&bank.pool).await;
+            tx.execute(statement).await?;
+            tx.commit().await
+        };
+        let refused = bank.locks.lock("b").run(untied).await.unwrap();
+        assert_says(source(&refused), "has ended this transaction");
+    }
+    assert_eq!(bank.locks.queue().counts().await.unwrap().due, 0);
+    let (enqueued, committed) = pay("SAVEPOINT part; ROLLBACK TO part").await;
+    assert!(enqueued.is_ok() && committed.is_ok(), "{enqueued:?}, {committed:?}");
+    assert_eq!(bank.receipts(), "7");
+    assert_idle(&bank.pool).await;
+}
+
+#[tokio::test]
+async fn commit_is_accepted_where_no_result_of_its_database_is_missing() {
     #[lock_runtime::distributed_lock(key = "payment", once = "1h", manager = elsewhere)]
     #[lock_runtime::distributed_lock(key = "account", manager = bank.locks)]
     async fn once_elsewhere(bank: &Bank, elsewhere: &LockManager) -> Result<(), Error> {
@@ -390,16 +503,28 @@ async fn commit_is_accepted_where_commit_with_could_store_nothing() {
     }
     let bank = Bank::open().await;
     once_elsewhere(&bank, &LockManager::in_memory()).await.unwrap();
-    let commit = || Box::pin(async { booked(&bank.pool).await.commit().await });
+    bank.server.sql("CREATE DATABASE other OWNER shop");
+    let url = bank.server.url();
+    let (server, _) = url.rsplit_once('/').unwrap();
+    let other_database = LockManager::connect(&format!("{server}/other")).await.unwrap();
+    for elsewhere in [LockManager::in_memory(), other_database] {
+        let nested = async { bank.locks.lock("nested").run(commit_booking(&bank)).await.unwrap() };
+        let request = elsewhere.lock("a").fingerprint(());
+        request.run_once(HOUR, nested).await.unwrap().unwrap();
+    }
     let body = async {
-        bank.locks.lock("nested").run(commit()).await.unwrap()?;
-        bank.locks.lock("a").reentrant().run(commit()).await.unwrap()?;
         let mut tx = booked(&bank.pool).await;
         let by_hand = Tie::current().unwrap().with_result(&()).unwrap();
         sqlx::query(Tie::SQL).bind(by_hand.value()).execute(&mut *tx).await?;
         tx.commit().await
     };
-    bank.locks.lock("a").run_once(HOUR, body).await.unwrap().unwrap();
+    bank.locks
+        .lock("a")
+        .fingerprint(())
+        .run_once(HOUR, body)
+        .await
+        .unwrap()
+        .unwrap();
     let without_once = async { booked(&bank.pool).await.commit_without_result().await };
     bank.locks.lock("b").run(without_once).await.unwrap().unwrap();
     assert_eq!(bank.receipts(), "1 2 3 4 5");
@@ -429,11 +554,12 @@ async fn results_and_arguments_are_in_no_statement_text() {
             let second = TiedTransaction::begin(&pool).await?;
             second.commit_with("secret".to_owned()).await
         };
-        let repeated = locks.lock(&*url).run_once(HOUR, body).await.unwrap();
+        let repeated = locks.lock(&*url).fingerprint(()).run_once(HOUR, body).await.unwrap();
         assert!(repeated.unwrap_err().to_string().contains("already done"));
         let plain = async { Ok::<_, ()>("secret".to_owned()) };
         locks
             .lock(format!("plain {url}"))
+            .fingerprint(())
             .run_once(HOUR, plain)
             .await
             .unwrap()
@@ -456,7 +582,13 @@ async fn pool_that_prepares_nothing_works_when_pooler_changes_its_session() {
             tx.enqueue(send_mail(key)).await?;
             tx.commit_with(()).await
         };
-        bank.locks.lock(key).run_once(HOUR, body).await.unwrap().unwrap();
+        bank.locks
+            .lock(key)
+            .fingerprint(())
+            .run_once(HOUR, body)
+            .await
+            .unwrap()
+            .unwrap();
         // This has the effect of a session that has never seen the client.
         pool.execute("DEALLOCATE ALL").await.unwrap();
     }

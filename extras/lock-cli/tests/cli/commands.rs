@@ -320,6 +320,7 @@ async fn forget_deletes_cached_result() {
     let job = async |rows: u32| {
         let request = locks
             .lock("nightly")
+            .fingerprint(())
             .run_once(TIMEOUT * 100, async { Ok::<_, ()>(rows) });
         request.await.unwrap().unwrap()
     };

@@ -14,7 +14,10 @@ async fn assert_commands_work(settings: &[[&str; 2]]) -> RedisServer {
     let first = dead_letter(&locks, 1).await.to_string();
     dead_letter(&locks, 2).await;
     let waiting = enqueue(&locks, 3).await.to_string();
-    let once = locks.lock("pay").run_once(DECADES, async { Ok::<_, ()>(()) });
+    let once = locks
+        .lock("pay")
+        .fingerprint(())
+        .run_once(DECADES, async { Ok::<_, ()>(()) });
     once.await.unwrap().unwrap();
     let _guard = locks.lock("job").acquire().await.unwrap();
     for [name, value] in settings {
@@ -54,6 +57,9 @@ async fn only_run_is_refused_on_evicting_server() {
 async fn commands_work_on_server_without_aof() {
     let server = assert_commands_work(&[["appendonly", "no"]]).await;
     let locks = LockManager::connect(server.url()).await.unwrap();
-    let once = locks.lock("pay").run_once(DECADES, async { Ok::<_, ()>(()) });
+    let once = locks
+        .lock("pay")
+        .fingerprint(())
+        .run_once(DECADES, async { Ok::<_, ()>(()) });
     assert!(once.await.unwrap_err().to_string().contains("appendonly"));
 }

@@ -53,7 +53,10 @@ async fn assert_needs_namespace(
 }
 
 async fn pay(locks: &LockManager, key: &str) {
-    let once = locks.lock(key).run_once(DECADES, async { Ok::<_, ()>(()) });
+    let once = locks
+        .lock(key)
+        .fingerprint(())
+        .run_once(DECADES, async { Ok::<_, ()>(()) });
     once.await.unwrap().unwrap();
 }
 

@@ -111,7 +111,12 @@ async fn check_cached_result(fixture: &Fixture) {
     assert_eq!(run(url, &["show", "charge:7"]).code, 1);
 
     let request = locks.lock("nightly").name("report");
-    request.run_once(DAY, async { Ok::<_, ()>(1) }).await.unwrap().unwrap();
+    request
+        .fingerprint(())
+        .run_once(DAY, async { Ok::<_, ()>(1) })
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(shown(url, "nightly")["result"]["function"], "report");
 }
 

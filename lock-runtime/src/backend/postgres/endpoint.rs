@@ -59,6 +59,11 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the name of the database, which defaults to the user's.
+    pub(super) fn database(&self) -> &str {
+        self.config.get_dbname().or(self.config.get_user()).unwrap_or_default()
+    }
+
     /// Returns one endpoint for each host of the URL, or one for the default host if none is given.
     pub(super) fn parse(url: &str, settings: &BackendSettings) -> Result<Vec<Self>, LockError> {
         let parameters = Parameters::read(url)?;

@@ -58,6 +58,10 @@ impl Primary {
 type Answer = (usize, BackendResult<Connection>);
 
 impl Hosts {
+    pub(super) fn database(&self) -> &str {
+        self.endpoints.first().map_or("", Endpoint::database)
+    }
+
     pub(super) fn new(endpoints: Vec<Endpoint>, resolver: &Resolver) -> Self {
         Self {
             endpoints,

@@ -17,13 +17,20 @@ use crate::backend::BoxFuture;
 use crate::backend::postgres::SCHEMA_ADVICE;
 use crate::error::LockError;
 use crate::hold::commits::CommitOwners;
+use crate::hold::nesting;
 #[cfg(feature = "queue")]
 use crate::jobs::{Enqueue, IntoJob, JobId, PreparedJob, array_literals};
+use crate::lease::Lease;
 use crate::transaction::tie::Tie;
 
 /// The SQLSTATE codes for a missing schema and a missing function.
 const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 const NO_TABLE: &str = "42P01";
+const NO_NUMBER: &str = "22P02";
+
+/// An expression that fails unless the session is still in its tied transaction. A statement such
+/// as `ROLLBACK` ends that without sqlx knowing, and resets the tie's setting.
+const STILL_TIED: &str = "coalesce(nullif(current_setting('distributed_lock.ties', true), ''), 'not tied')::int";
 
 /// An sqlx transaction that commits only if no other holder has taken over the lock, however long
 /// this process is paused. The locks must be in the same database as your data: see
@@ -74,6 +81,8 @@ pub struct TiedTransaction {
     tie: Tie,
     /// The calls in which the tie was made.
     owners: CommitOwners,
+    /// The leases of those calls, and of all calls around them.
+    surrounding: Vec<Lease>,
 }
 
 impl TiedTransaction {
@@ -103,6 +112,7 @@ impl TiedTransaction {
     pub async fn begin(pool: &PgPool) -> Result<Self, Error> {
         let tie = Tie::current().map_err(ours)?;
         let owners = CommitOwners::here();
+        let surrounding = nesting::surrounding();
         let connection = pool.acquire().await?;
         // Send the tie before `BEGIN`. Statements in one message share an implicit transaction,
         // which `BEGIN` then keeps open. If the tie fails, no aborted transaction is left for sqlx
@@ -118,6 +128,7 @@ impl TiedTransaction {
                 transaction,
                 tie,
                 owners,
+                surrounding,
             }),
             Err(error) => Err(explain(error, &tie).await),
         }
@@ -146,11 +157,13 @@ impl TiedTransaction {
     pub async fn tie(mut transaction: Transaction<'static, Postgres>) -> Result<Self, Error> {
         let tie = Tie::current().map_err(ours)?;
         let owners = CommitOwners::here();
+        let surrounding = nesting::surrounding();
         match execute(&mut transaction, tie_statements(&tie)).await {
             Ok(()) => Ok(Self {
                 transaction,
                 tie,
                 owners,
+                surrounding,
             }),
             Err(error) => Err(explain(error, &tie).await),
         }
@@ -252,23 +265,38 @@ impl TiedTransaction {
     /// # Errors
     ///
     /// - An error of the database. Unlike sqlx's `commit`, this also fails if an earlier statement
-    ///   has aborted the transaction. After an I/O error, the commit may or may not have happened.
-    /// - [`LockError::InvalidOption`] as the source if `commit_with` could store the result of
-    ///   `once`, unless one has succeeded, or the body has called [`Tie::with_result`]. Nothing is
-    ///   committed.
+    ///   has aborted or ended the transaction. After an I/O error, the commit may or may not have
+    ///   happened.
+    /// - [`LockError::InvalidOption`] as the source if this call, or one around it, has `once` on a
+    ///   lock of this database, and no result yet from `commit_with` or [`Tie::with_result`].
+    ///   Nothing is committed.
     pub async fn commit(self) -> Result<(), Error> {
-        if let Some((lease, pending)) = self.tie.pending_result()
-            && !pending.may_be_committed()
-        {
-            return Err(ours(LockError::invalid_option(
-                Some(lease.key()),
-                "once",
-                "`commit` does not store the result, so a repeat could run the body again; write \
-                 `tx.commit_with(result)`, or `tx.commit_without_result()` for an earlier transaction that is safe \
-                 to repeat",
-            )));
-        }
-        self.commit_without_result().await
+        // The transaction may have been passed to another call.
+        let mut leases = self.surrounding.iter().cloned().chain(nesting::surrounding());
+        let Some(lease) = leases.find(|lease| self.lacks_result(lease)) else {
+            return self.commit_without_result().await;
+        };
+        let reason = if self.tie.pending_result().is_some_and(|(own, _)| own.is(&lease)) {
+            "`commit` does not store the result, so a repeat could run the body again; write \
+             `tx.commit_with(result)`, or `tx.commit_without_result()` for an earlier transaction that is safe to \
+             repeat"
+        } else {
+            "this `commit` in a nested call does not store the result of the call around it, so a repeat could commit \
+             again; stack both attributes on one function that ends with `tx.commit_with(result)`, or write \
+             `tx.commit_without_result()` if this transaction is safe to repeat"
+        };
+        Err(ours(LockError::invalid_option(Some(lease.key()), "once", reason)))
+    }
+
+    /// Returns true if `lease` has `once` in this transaction's database, and no result yet.
+    fn lacks_result(&self, lease: &Lease) -> bool {
+        let context = &lease.inner().context;
+        let is_in_same_database = self.tie.leases().any(|tied| {
+            let tied = &tied.inner().context;
+            tied.server == context.server && tied.capabilities.database == context.capabilities.database
+        });
+        let pending = lease.inner().result.get();
+        is_in_same_database && pending.is_some_and(|pending| !pending.may_be_committed())
     }
 
     /// Commits the transaction without a result, also in a function with `once`. It is for an
@@ -344,6 +372,7 @@ impl TiedTransaction {
             mut transaction,
             tie,
             mut owners,
+            ..
         } = self;
         // The transaction may have been passed to another call, which now awaits the outcome.
         owners.merge(CommitOwners::here());
@@ -414,9 +443,9 @@ async fn store_and_commit(connection: &mut PgConnection, result: Option<&TiedRes
     if let Some(result) = result {
         execute_with(connection, Tie::SQL, result.tie.value()).await?;
     }
-    // The `SELECT` fails if the transaction is aborted. `COMMIT` alone would roll back and report
-    // success.
-    execute(connection, "SELECT; COMMIT AND CHAIN".to_owned()).await
+    // The `SELECT` also fails if the transaction is aborted. `COMMIT` alone would roll back and
+    // report success.
+    execute(connection, format!("SELECT {STILL_TIED}; COMMIT AND CHAIN")).await
 }
 
 /// Returns statements that run [`Tie::SQL`] without a parameter, which a message with several
@@ -443,29 +472,36 @@ async fn execute(connection: &mut PgConnection, sql: String) -> Result<(), Error
     // sqlx 0.8 and 0.9 take different types for SQL text, and a `QueryBuilder` returns the right
     // one.
     let sql = QueryBuilder::<Postgres>::new(sql);
-    connection
-        .execute(sql.sql())
-        .await
-        .map(drop)
-        .map_err(explain_missing_table)
+    connection.execute(sql.sql()).await.map(drop).map_err(explain_refusal)
 }
 
-/// Runs `sql` with `value` as `$1`. The server logs the text of a statement that fails, but by
-/// default not its parameters.
+/// Runs `sql` with `value` as `$1`, but only in the tied transaction. The server logs the text of a
+/// statement that fails, but by default not its parameters.
 async fn execute_with(connection: &mut PgConnection, sql: &'static str, value: &str) -> Result<(), Error> {
     // Keeping the statement saves a round trip each time, but fails behind a pooler that lacks
     // prepared statements. So keep it only where the application keeps its own.
     let is_kept = connection.cached_statements_size() > 0;
-    let done = query(sql).persistent(is_kept).bind(value).execute(connection).await;
-    done.map(drop).map_err(explain_missing_table)
+    // A `CALL` has no `WHERE`, so its argument carries the check, which adds nothing to the text.
+    let sql = QueryBuilder::<Postgres>::new(sql.replace("$1", &format!("($1 || left('', {STILL_TIED}))")));
+    let done = query(sql.sql())
+        .persistent(is_kept)
+        .bind(value)
+        .execute(connection)
+        .await;
+    done.map(drop).map_err(explain_refusal)
 }
 
-fn explain_missing_table(error: Error) -> Error {
+fn explain_refusal(error: Error) -> Error {
     match error.as_database_error() {
         Some(refusal)
             if refusal.code().as_deref() == Some(NO_TABLE) && refusal.message().contains("distributed_lock.") =>
         {
             ours(LockError::unavailable(format!("{}{SCHEMA_ADVICE}", refusal.message())))
+        }
+        Some(refusal) if refusal.code().as_deref() == Some(NO_NUMBER) && refusal.message().contains("not tied") => {
+            let reason = "a statement such as `ROLLBACK` or `COMMIT` has ended this transaction; end it only with its \
+                methods, and use a savepoint to undo a part";
+            ours(LockError::invalid_option(None, "tie", reason))
         }
         _ => error,
     }

@@ -84,6 +84,7 @@ async fn use_inherited(locks: LockManager, [dropped, released]: [LockGuard; 2]) 
     assert_forked(
         locks
             .lock("child")
+            .fingerprint(())
             .run_once(LONG, async { Ok::<_, LockError>(1) })
             .await,
     );

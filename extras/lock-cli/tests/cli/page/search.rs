@@ -206,6 +206,7 @@ async fn snapshot_covers_all_nodes_of_cluster() {
 
     let paid = locks
         .lock("payment:1")
+        .fingerprint(())
         .run_once(TIMEOUT * 10, async { Ok::<_, ()>(()) });
     paid.await.unwrap().unwrap();
     assert_eq!(snapshot(&served, "payment:1")["found"]["results"]["count"], 1);

@@ -31,6 +31,7 @@ async fn managers<const N: usize>(rtt: Duration) -> [LockManager; N] {
         let (first, second) = join(request().shared().run(sleep(rtt * 5)), request().run(sleep(rtt * 5))).await;
         first.and(second).unwrap();
         request()
+            .fingerprint(())
             .run_once(ms(1), async { Ok::<_, ()>(()) })
             .await
             .unwrap()
@@ -122,7 +123,10 @@ async fn cached_result_reaches_waiters_within_four_round_trips() {
             assert_eq!(ended.replace(Some(Instant::now())), None);
             Ok::<_, ()>(7)
         };
-        assert_eq!(job(locks).run_once(ms(60_000), body).await.unwrap(), Ok(7));
+        assert_eq!(
+            job(locks).fingerprint(()).run_once(ms(60_000), body).await.unwrap(),
+            Ok(7)
+        );
     };
     join_all(managers.iter().cycle().take(100).map(call)).await;
     let after_body = ended.get().unwrap().elapsed();
@@ -159,6 +163,7 @@ async fn thousand_waiters_all_succeed_in_every_mode() {
             2 => request.permits(5).run(sleep(ms(1))).await,
             3 => transfer(locks, number).run(sleep(ms(1))).await,
             _ => request
+                .fingerprint(())
                 .run_once(ms(1_000), async { Ok::<_, ()>(()) })
                 .await
                 .map(Result::unwrap),
