@@ -277,7 +277,6 @@ async fn charge_during_shutdown(fixture: &Fixture, refund_time: Duration) -> Res
     let call = spawn(charge(fixture.manager().clone(), gate.clone(), refund_time));
     gate.entered().await;
     fixture.manager().shutdown(Duration::ZERO).await;
-    free_soon(fixture.another_manager(), "charge").await;
     call.await.unwrap()
 }
 
@@ -285,6 +284,7 @@ async fn charge_during_shutdown(fixture: &Fixture, refund_time: Duration) -> Res
 async fn compensation_calls_locked_function_during_shutdown() {
     each_backend(async |fixture| {
         assert_eq!(charge_during_shutdown(&fixture, ms(10)).await.unwrap(), "refunded");
+        free_soon(fixture.another_manager(), "charge").await;
     })
     .await;
 }
@@ -295,6 +295,7 @@ async fn shutdown_ends_lease_of_slow_compensation() {
     let error = charge_during_shutdown(&fixture, ms(60_000)).await.unwrap_err();
     assert_eq!(error.lost_reason(), Some(LostReason::Shutdown));
     assert!(started.elapsed() <= ms(5_000));
+    free_soon(fixture.another_manager(), "charge").await;
 }
 
 /// Counts its runs.
@@ -381,8 +382,8 @@ async fn nested_call_runs_if_it_is_not_dropped_or_its_caller_compensates() {
         aborts(locks(), async { spawn_blocking(blocking).await.unwrap() })
             .await
             .unwrap();
-        // `run` cannot have a compensation, so this is only a warning.
-        locks().lock("order").run(nested()).await.unwrap().unwrap();
+        let shielded = async { shield(nested()).await };
+        locks().lock("order").run(shielded).await.unwrap().unwrap();
         assert_eq!(runs.get(), 6);
     })
     .await;

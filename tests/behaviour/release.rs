@@ -145,11 +145,11 @@ async fn cancelled_or_panicking_body_frees_lock_before_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_cancelled_body_keeps_lock_for_a_moment() {
+async fn cancelled_body_and_panic_each_keep_lock_for_a_moment() {
     let start = tokio::time::Instant::now();
     cancel_and_panic(Fixture::memory().await).await;
     let elapsed = start.elapsed();
-    assert!((ms(100)..=ms(120)).contains(&elapsed), "after {elapsed:?}");
+    assert!((ms(200)..=ms(240)).contains(&elapsed), "after {elapsed:?}");
 }
 
 /// The second request races with the cleanup of the first, on the background thread.

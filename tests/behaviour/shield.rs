@@ -176,6 +176,9 @@ async fn shield_drops_future_after_limit() {
         timeout(SECOND * 60, endless).await.unwrap_err();
         sleep(limit.unwrap_or(SECOND * 30) - ms(10)).await;
         assert!(held(&locks, "order").await);
+        // The lock outlives the body by 2 s.
+        sleep(SECOND * 2).await;
+        assert!(held(&locks, "order").await);
         sleep(ms(20)).await;
         assert!(!held(&locks, "order").await);
     }

@@ -4,7 +4,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::common::{BELOW_DEFAULT_WAIT, Count, Gate, LONG, can_acquire, current_lease, held, ms, runtime, soon};
+use lock_tests::common::{
+    BELOW_DEFAULT_WAIT, Count, Gate, LONG, can_acquire, current_lease, free_soon, held, ms, runtime, soon,
+};
 use lock_tests::{Fixture, each_backend, eventually, poll_until, spawn, until_waited_for};
 use tokio::time::Instant;
 
@@ -53,7 +55,7 @@ async fn body_running_after_grace_period_is_lost() {
         let begun = Instant::now();
         soon("the shutdown", locks.shutdown(ms(500))).await;
         assert!(begun.elapsed() >= ms(500), "only {:?} of grace", begun.elapsed());
-        assert!(!held(fixture.another_manager(), "job").await);
+        free_soon(fixture.another_manager(), "job").await;
         let error = soon("the call ends", call).await.unwrap().unwrap_err();
         assert!(error.is_lost(), "{error:?}");
         assert_eq!(error.lost_reason(), Some(LostReason::Shutdown));
@@ -207,7 +209,7 @@ async fn shutdown_works_from_another_runtime() {
         assert_eq!(error.lost_reason(), Some(LostReason::Shutdown));
         eventually("the shutdown", BELOW_DEFAULT_WAIT, async || shut_down.is_finished()).await;
         shut_down.join().unwrap();
-        assert!(!held(fixture.another_manager(), "job").await);
+        free_soon(fixture.another_manager(), "job").await;
     })
     .await;
 }
@@ -347,7 +349,7 @@ async fn body_acquiring_in_loop_stops_when_grace_period_ends() {
         let is_over = ended.lost_reason() == Some(lock_runtime::LostReason::Shutdown);
         assert!(is_over || matches!(ended, LockError::ShutDown { .. }), "{ended:?}");
         for number in [count, count.saturating_sub(1)] {
-            assert!(!held(fixture.another_manager(), &format!("many:{number}")).await);
+            free_soon(fixture.another_manager(), &format!("many:{number}")).await;
         }
     })
     .await;

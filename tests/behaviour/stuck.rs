@@ -232,20 +232,36 @@ async fn undo(undone: Count) -> Result<(), LockError> {
     Ok(())
 }
 
+/// Returns true if `reserve` runs here in a shield, and is refused without one.
+async fn needs_shield(locks: &LockManager) -> bool {
+    let call = || reserve(locks.clone(), Count::default(), ms(1));
+    let refused = call().await.unwrap_err();
+    refused.to_string().contains("`lock_runtime::shield`") && shield(call()).await.is_ok()
+}
+
 #[tokio::test(start_paused = true)]
-async fn nested_compensation_warns_in_first_run_and_whenever_it_is_dropped() {
-    let traces = Traces::default();
-    let _subscriber = set_default(traces.clone());
-    let (locks, undone) = (LockManager::in_memory(), Count::default());
-    for (work, dropped) in [(ms(1), 0), (MINUTE, 1), (MINUTE, 2)] {
-        let place = locks.lock("order").max_hold(ms(1_000)).ttl(ms(1_000));
-        let placed = place.run(reserve(locks.clone(), undone.clone(), work)).await;
-        assert_eq!(placed.is_ok(), dropped == 0);
-        sleep(MINUTE * 10).await;
-        assert_warnings(&traces, "lock_runtime::nested_compensation", 1, "reserve");
-        assert_warnings(&traces, "compensation was dropped", dropped, "reserve");
+async fn compensation_that_would_be_dropped_is_refused_in_every_kind_of_body() {
+    #[distributed_lock(key = "order", on_conflict = "queue")]
+    async fn job(#[state] state: &(LockManager, Count)) -> Result<(), LockError> {
+        assert!(needs_shield(&state.0).await);
+        state.1.add();
+        Ok(())
     }
-    assert_eq!(undone.get(), 0);
+    let locks = LockManager::in_memory();
+    assert!(locks.lock("order").run(needs_shield(&locks)).await.unwrap());
+    assert!(locks.election("order").lead(|_| needs_shield(&locks)).await.unwrap());
+
+    let state = (locks.clone(), Count::default());
+    let tick = async |_| {
+        assert!(needs_shield(&locks).await);
+        state.1.add();
+        Ok::<(), LockError>(())
+    };
+    poll_until(locks.schedule("sweep").every(MINUTE, tick), sleep(MINUTE * 3)).await;
+    let ticks = state.1.get();
+    locks.queue().enqueue(job(&state)).await.unwrap();
+    poll_until(locks.worker().state(state.clone()).run(), sleep(MINUTE)).await;
+    assert!(ticks > 0 && state.1.get() == ticks + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -266,16 +282,6 @@ async fn shielded_compensation_runs_without_warning() {
     }
     assert_eq!(undone.get(), 2);
     assert_warnings(&traces, "compensation", 0, "");
-}
-
-#[tokio::test(start_paused = true)]
-async fn nested_compensation_warns_in_schedule() {
-    let traces = Traces::default();
-    let _subscriber = set_default(traces.clone());
-    let locks = LockManager::in_memory();
-    let tick = |_| reserve(locks.clone(), Count::default(), ms(1));
-    poll_until(locks.schedule("sweep").every(MINUTE, tick), sleep(MINUTE * 3)).await;
-    assert_warnings(&traces, "lock_runtime::nested_compensation", 1, "reserve");
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::{LONG, ms};
@@ -84,4 +85,25 @@ async fn failed_release_is_remembered_beside_many_others(backend: Backend) {
     drop(others);
     sleep(SLOWED_DOWN).await;
     end_outage_and_acquire(&proxy, &manager, ms(1)).await;
+}
+
+/// The cancelled acquire and its release follow each other on the background thread, so a call can
+/// come between them.
+#[on_each_server]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelled_acquire_of_last_permit_refuses_no_call(backend: Backend) {
+    let server = backend.start();
+    let connect = async || LockManager::connect(&server.url()).await.unwrap();
+    let (manager, other) = (connect().await, connect().await);
+    let _oldest = other.lock("job").permits(2).acquire().await.unwrap();
+    let request = || manager.lock("job").permits(2);
+    for round in 0..1_500 {
+        drop(request().acquire().now_or_never());
+        let guard = request().try_acquire().await.unwrap();
+        guard
+            .unwrap_or_else(|| panic!("round {round}"))
+            .release()
+            .await
+            .unwrap();
+    }
 }

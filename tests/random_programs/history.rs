@@ -130,8 +130,8 @@ pub(crate) struct Body {
     pub(crate) state: BodyState,
     /// Whether a check has found that it must stop.
     pub(crate) is_known_lost: bool,
-    /// When its caller dropped it.
-    pub(crate) cancelled_at: Option<Instant>,
+    /// When it was dropped halfway.
+    pub(crate) dropped_at: Option<Instant>,
     pub(crate) compensation: Compensation,
     pub(crate) commit: Commit,
 }

@@ -7,10 +7,10 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
-#[path = "../../../tests/behaviour/dropped_bodies.rs"]
-mod dropped_bodies;
 #[path = "../../../tests/behaviour/holders.rs"]
 mod holders;
+#[path = "../../../tests/behaviour/kept_locks.rs"]
+mod kept_locks;
 #[path = "../../../tests/behaviour/once.rs"]
 mod once;
 #[path = "../../../tests/behaviour/periodic.rs"]

@@ -114,8 +114,11 @@ impl TimeLimits {
     pub(super) fn outlast(&mut self, kept_until: BootInstant) {
         let wait = self.wait.holder.unwrap_or_default();
         let latest = self.started.plus(wait).plus(RETRY_PERIOD);
-        let behind = kept_until.plus(wait.min(REPLY_GRACE));
-        self.deadline = self.deadline.max(behind.min(latest));
+        let behind = kept_until.plus(wait.min(REPLY_GRACE)).min(latest);
+        if behind > self.deadline {
+            self.deadline = behind;
+            self.met_own_release = None;
+        }
         self.kept_until = Some(kept_until);
     }
 

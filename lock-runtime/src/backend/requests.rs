@@ -92,7 +92,7 @@ pub(crate) enum WaitsFor {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AfterRelease {
     Nothing,
-    /// The lock stays held for this long: for `hold_at_least`, or after a dropped body.
+    /// The lock stays held for this long: for `hold_at_least`, or after a stopped body.
     TakenFor(Duration),
 }
 

@@ -128,8 +128,7 @@ impl Call {
             }
             let top = attributes.first().ok_or_else(out_of_order);
             match top.and_then(|top| Body::begin(hold, &top.options)) {
-                Ok(mut body) => {
-                    body.set_annotated();
+                Ok(body) => {
                     unlocked.into_iter().for_each(Unlocked::start);
                     Phase::Body(body)
                 }

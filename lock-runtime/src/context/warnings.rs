@@ -46,7 +46,6 @@ pub(crate) enum FunctionWarning {
     Deadlock,
     LongWait,
     LongBody,
-    NestedCompensation,
     TimedOut,
     Unlocked,
     #[cfg(feature = "queue")]
@@ -77,10 +76,7 @@ impl Warnings {
         let next = all.entry((kind, function)).or_insert(now);
         let is_due = now >= *next;
         if is_due {
-            *next = match kind {
-                FunctionWarning::NestedCompensation => BootInstant::NEVER,
-                _ => now.plus(FUNCTION_INTERVAL),
-            };
+            *next = now.plus(FUNCTION_INTERVAL);
         }
         is_due
     }

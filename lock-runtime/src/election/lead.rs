@@ -42,13 +42,14 @@ impl Election {
     ///
     /// - [`LockError::ShutDown`] as soon as [`shutdown`](crate::LockManager::shutdown) begins. A
     ///   leader gets no grace period, because its work may never finish. The future of `work` is
-    ///   dropped, and the next replica takes over immediately.
+    ///   dropped, and the next replica takes over up to 2 s later.
     /// - Any error of [`acquire`](crate::LockRequest::acquire) that waiting cannot fix, which is
     ///   returned immediately.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the returned future first drops the future of `work`, and then releases the lock.
+    /// Dropping the returned future drops the future of `work`. A write of it may still be in
+    /// flight, so the lock stays held for the time that it had run, from 100 ms to 2 s.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, LockError> {
         let Self { manager, key, options } = self;
         let mut candidate = Candidate::new(manager, key.clone(), &options)?;

@@ -14,11 +14,13 @@
 //!
 //! A body that returns after a loss is `Finished` if a commit has succeeded meanwhile. With
 //! [`OnLost::Continue`], a body only goes to `Finished`. A call can be dropped in any state, which
-//! releases its locks in the background. If it was `Running`, they stay held for a moment.
+//! releases its locks in the background. If the body has begun and not returned, they stay held for
+//! a moment.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ use tokio::task::unconstrained;
 use super::commits::Count;
 use super::compensation::Compensation;
 use super::watch::Activity;
-use super::{Hold, Origin, Stage, ambient, interruption, refusals};
+use super::{Hold, Stage, ambient, interruption, refusals};
 use crate::backend::BoxFuture;
 use crate::background::clock::BootInstant;
 use crate::context::warnings::FunctionWarning;
@@ -122,6 +124,9 @@ impl Body {
         for lease in hold.own_leases() {
             lease.inner().begin_use(shield_token());
         }
+        for lease in hold.leases() {
+            lease.has_body.store(true, Ordering::Release);
+        }
         hold.watch(Activity::Running);
         let mut compensation = None;
         if on_lost == OnLost::Compensate
@@ -135,7 +140,7 @@ impl Body {
         let shield_token = if is_protected { shield_token() } else { None };
         hold.stage = Stage::Body {
             on_lost,
-            origin: Origin::Other,
+            is_blocking: false,
             began: hold.wrapping_millis(),
             shield,
         };
@@ -145,11 +150,6 @@ impl Body {
             compensation,
             _shield: shield_token,
         })
-    }
-
-    /// Marks this as the body of an annotated function that the application has called.
-    pub(crate) fn set_annotated(&mut self) {
-        self.hold.set_origin(Origin::AnnotatedCall);
     }
 
     /// Polls `future` to completion. Returns `Err` if a lease was lost first; the caller must then
@@ -243,14 +243,13 @@ impl Body {
 
     /// Polls the body once more if a commit has succeeded, and returns its final state.
     fn poll_after_loss(&mut self, loss: Loss, future: AnyBody<'_>, context: &mut Context<'_>) -> BodyState {
-        if !self.has_new_commit() {
-            return BodyState::Lost(Box::new(loss));
-        }
         // A sibling that has used up tokio's budget must not make the last poll yield.
-        match self.hold.enter(0, || pin!(unconstrained(future)).poll(context)) {
-            Poll::Ready(()) => BodyState::Finished { lost: Vec::new() },
-            Poll::Pending => BodyState::Lost(Box::new(loss)),
+        let last_poll = || pin!(unconstrained(future)).poll(context);
+        if self.has_new_commit() && self.hold.enter(0, last_poll).is_ready() {
+            return BodyState::Finished { lost: Vec::new() };
         }
+        self.keep_locks();
+        BodyState::Lost(Box::new(loss))
     }
 
     /// Tells each lease that the body has returned, and returns the body's final state. A lease may
@@ -367,20 +366,15 @@ impl Body {
         Some(self.loss()?.error(&self.hold))
     }
 
-    /// Keeps the locks of a body that its caller has dropped. That includes those which it has
-    /// re-entered, because their owner may release them right afterwards.
-    fn keep_locks(&self) {
-        let Stage::Body { began, shield, .. } = &self.hold.stage else {
+    /// Keeps the locks of a body that will not return. That includes those which it has re-entered,
+    /// because their owner may release them right afterwards.
+    pub(crate) fn keep_locks(&self) {
+        let Stage::Body { began, .. } = &self.hold.stage else {
             return;
         };
-        // The library itself ends a supervised body, and one at the limit of its shield.
-        let is_supervised = |own: &Lease| own.inner().options.properties().is_supervised;
-        if self.hold.own_leases().any(is_supervised) || shield.as_ref().is_some_and(|it| it.has_reached_limit()) {
-            return;
-        }
         let ran_for = Duration::from_millis(self.hold.wrapping_millis().wrapping_sub(*began).into());
         for lease in self.hold.leases().filter(|lease| !lease.context.is_inherited()) {
-            lease.keep_after_drop(ran_for);
+            lease.keep_after_stop(ran_for);
         }
     }
 
@@ -419,11 +413,11 @@ impl Drop for Body {
         if let Some(compensation) = &self.compensation {
             compensation.report_drop();
         }
-        if matches!(self.state, BodyState::Running { .. }) && !std::thread::panicking() {
-            self.keep_locks();
+        if !matches!(self.state, BodyState::Running { .. } | BodyState::Stopping(_)) {
+            return;
         }
-        if matches!(self.state, BodyState::Running { .. } | BodyState::Stopping(_))
-            && !std::thread::panicking()
+        self.keep_locks();
+        if !std::thread::panicking()
             && let Some(lease) = Lease::main_of(self.hold.own_leases()).cloned()
         {
             // Release first, because the tracing subscriber may be slow.

@@ -1,9 +1,8 @@
-//! Refuses a compensation that could not run, or warns of it, and of one that cannot finish.
+//! Refuses a compensation that could not run, and warns of one that cannot finish.
 
 use std::sync::Arc;
 
-use super::{Hold, Origin, Stage, ambient, nesting};
-use crate::context::warnings::FunctionWarning;
+use super::{Hold, Stage, ambient, nesting};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::lease::Lease;
@@ -11,14 +10,14 @@ use crate::lease::state::LeaseInner;
 use crate::options::{CallOptions, Caller, OnLost};
 use crate::release::handle::LeaseHandle;
 
-/// Fails if an enclosing annotated function would drop the compensation of a call for `key`.
+/// Fails if an enclosing body would drop the compensation of a call for `key`.
 pub(crate) fn check_can_run(key: &Key) -> Result<(), LockError> {
-    if !is_dropped_by(|origin| origin == Origin::AnnotatedCall) {
+    if !would_be_dropped() {
         return Ok(());
     }
-    let reason = "it could not run if the enclosing annotated function lost its lease, because that drops this call; \
-        wrap this call in `lock_runtime::shield`, or give the enclosing function a `compensate` that also undoes \
-        this work";
+    let reason = "it could not run if the enclosing body lost its lease, because that drops this call; wrap this call \
+        in `lock_runtime::shield`, or, if the enclosing body has the attribute, give its function a \
+        `compensate` that also undoes this work";
     Err(LockError::invalid_option(Some(key), "compensate", reason))
 }
 
@@ -33,15 +32,9 @@ pub(super) struct Compensation {
 impl Compensation {
     /// Call this before the body's first poll.
     pub(super) fn new(lease: &Lease, options: &CallOptions) -> Self {
-        let function = options.site.function;
-        let inner = lease.inner();
-        let warning = FunctionWarning::NestedCompensation;
-        if is_dropped_by(|_| true) && inner.context.warnings.admit_for(warning, function, inner.clock.now()) {
-            inner.telemetry.nested_compensation(lease.key(), function);
-        }
         Self {
             lease: lease.clone(),
-            function,
+            function: options.site.function,
             is_supervised: options.properties().is_supervised,
             surrounding: nesting::surrounding(),
         }
@@ -65,9 +58,9 @@ impl Compensation {
     }
 }
 
-/// Returns true if a loss in a hold of a `wanted` origin would drop the running code, and nothing
-/// would compensate. The outermost call that drops it answers for a lease that calls share.
-fn is_dropped_by(wanted: impl Fn(Origin) -> bool) -> bool {
+/// Returns true if the loss of a lease would drop the running code, and nothing would compensate.
+/// The outermost call that drops it answers for a lease that calls share.
+fn would_be_dropped() -> bool {
     ambient::with_holds(|holds| {
         let mut dropping = holds.filter(|hold| drops_running_code(hold));
         while let Some(hold) = dropping.next() {
@@ -75,8 +68,7 @@ fn is_dropped_by(wanted: impl Fn(Origin) -> bool) -> bool {
                 let mut outer = dropping.clone().flat_map(|outer| &outer.handles);
                 !outer.any(|outer| outer.lease().is(handle.lease()))
             };
-            if let Stage::Body { on_lost, origin, .. } = hold.stage
-                && wanted(origin)
+            if let Stage::Body { on_lost, .. } = hold.stage
                 && on_lost != OnLost::Compensate
                 && hold.handles.iter().any(is_outermost)
             {
@@ -91,7 +83,7 @@ fn is_dropped_by(wanted: impl Fn(Origin) -> bool) -> bool {
 fn drops_running_code(hold: &Hold) -> bool {
     let Stage::Body {
         on_lost,
-        origin,
+        is_blocking,
         shield,
         ..
     } = &hold.stage
@@ -99,5 +91,5 @@ fn drops_running_code(hold: &Hold) -> bool {
         return false;
     };
     let has_shield_between = shield.as_ref().map(Arc::as_ptr) != ambient::shield().as_ref().map(Arc::as_ptr);
-    on_lost.drops_body() && !has_shield_between && *origin != Origin::Blocking
+    on_lost.drops_body() && !has_shield_between && !is_blocking
 }

@@ -50,23 +50,13 @@ enum Stage {
     Acquiring,
     Body {
         on_lost: OnLost,
-        origin: Origin,
+        /// True for a closure of `spawn_blocking`, which nothing can drop.
+        is_blocking: bool,
         /// [`Hold::wrapping_millis`] at the start.
         began: u32,
         /// The innermost shield around the call.
         shield: Option<Arc<Scope>>,
     },
-}
-
-/// What runs under a hold.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Origin {
-    /// The body of `run`, a job, a tick or a leader.
-    Other,
-    /// The body of an annotated function that the application has called.
-    AnnotatedCall,
-    /// A closure of `spawn_blocking`, which nothing can drop.
-    Blocking,
 }
 
 impl From<LeaseHandle> for Hold {
@@ -90,14 +80,10 @@ impl Hold {
             // A commit that is made in the closure counts for the same call.
             commits: OnceLock::from(Arc::clone(self.commits_or_init())),
         };
-        hold.set_origin(Origin::Blocking);
-        hold
-    }
-
-    fn set_origin(&mut self, new: Origin) {
-        if let Stage::Body { origin, .. } = &mut self.stage {
-            *origin = new;
+        if let Stage::Body { is_blocking, .. } = &mut hold.stage {
+            *is_blocking = true;
         }
+        hold
     }
 
     /// Returns the time by the top lease's clock. It has only 32 bits, because each annotated

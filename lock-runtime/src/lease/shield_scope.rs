@@ -15,7 +15,6 @@ pub(crate) struct Scope {
     tokens: AtomicUsize,
     /// True once the caller has dropped the shield, and the future continues in a task of its own.
     is_detached: AtomicBool,
-    has_reached_limit: AtomicBool,
     /// Wakes the detached task when the last `ShieldToken` is dropped.
     waker: AtomicWaker,
 }
@@ -26,7 +25,6 @@ impl Scope {
             outer,
             tokens: AtomicUsize::new(0),
             is_detached: AtomicBool::new(false),
-            has_reached_limit: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         })
     }
@@ -37,16 +35,6 @@ impl Scope {
 
     pub(crate) fn detach(&self) {
         self.is_detached.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn record_limit(&self) {
-        self.has_reached_limit.store(true, Ordering::Release);
-    }
-
-    /// Returns true if this shield or an outer one drops its future because it ran for too long.
-    pub(crate) fn has_reached_limit(&self) -> bool {
-        self.with_outer()
-            .any(|scope| scope.has_reached_limit.load(Ordering::Acquire))
     }
 
     pub(crate) fn poll_idle(&self, context: &Context<'_>) -> Poll<()> {

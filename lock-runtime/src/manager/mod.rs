@@ -294,6 +294,9 @@ impl LockManager {
     ///    those seconds. Only a compensation can still begin an operation on the queue, but the
     ///    manager waits for operations that have begun.
     ///
+    /// The lock of a body that was stopped stays held on the server for up to 2 s, because a write
+    /// of it may still be in flight. The shutdown does not wait for that.
+    ///
     /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
     /// in the last few seconds, `shutdown` waits 1.5 s for it to arrive, and then deletes its lock.
     /// If the request arrives even later, its lock stays held until its ttl expires.

@@ -2,6 +2,7 @@
 //! time limits.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
@@ -88,6 +89,9 @@ fn release_leases(manager: &ManagerInner, caller: Caller) {
         let leases = &acquirer.active_leases;
         for lease in leases.all() {
             if lease.options.body <= caller {
+                if lease.has_body.load(Ordering::Acquire) {
+                    lease.keep_after_stop(lease.held_for());
+                }
                 drop(leases.release(&lease, HoldEnd::Cancelled, Until::Answered));
             }
         }

@@ -156,6 +156,7 @@ impl Replica {
             // Keep the progress outside `body`. `Body::run` discards the body's output if the lease
             // has just expired, but a successful run must still be recorded.
             let mut progress = Progress::Starting;
+            let mut has_panicked = false;
             let lost = {
                 let body = pin!(async {
                     // Record the attempt inside the body, so that a shutdown cannot stop the job
@@ -167,7 +168,9 @@ impl Replica {
                     progress = Progress::Running;
                     let tick = UNIX_EPOCH + Duration::from_millis(attempt.tick_ms);
                     let running = async { job(tick).await.map_err(|error| with_sources(&*error.into())) };
-                    progress = match AssertUnwindSafe(running).catch_unwind().await {
+                    let outcome = AssertUnwindSafe(running).catch_unwind().await;
+                    has_panicked = outcome.is_err();
+                    progress = match outcome {
                         Ok(Ok(())) => Progress::Succeeded,
                         Ok(Err(error)) => Progress::Failed(error),
                         Err(_) => Progress::Failed("the job panicked".to_owned()),
@@ -175,6 +178,9 @@ impl Replica {
                 });
                 locked.run(body).await.err().and_then(|error| error.lost_reason())
             };
+            if has_panicked {
+                locked.keep_locks();
+            }
             self.finish(attempt, progress, lost, locked.into_hold()).await?;
         }
     }

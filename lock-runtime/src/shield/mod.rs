@@ -187,7 +187,6 @@ async fn finish<F: Future>(mut future: Pin<Box<F>>, scope: Arc<Scope>, ambient: 
         scope.poll_idle(context)
     });
     if timeout(limit, work).await.is_err() {
-        scope.record_limit();
         warn!(
             limit_ms = millis(limit),
             "a shielded future was dropped because it ran for too long after its caller was cancelled; raise the \

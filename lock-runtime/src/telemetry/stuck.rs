@@ -73,18 +73,6 @@ impl Telemetry {
         });
     }
 
-    pub(crate) fn nested_compensation(&self, key: &Key, function: &str) {
-        self.emit(|subscriber| {
-            warn_with_target!(
-                "lock_runtime::nested_compensation",
-                subscriber.shown(key),
-                function,
-                "this function's compensation cannot run if the surrounding body loses its lease; wrap this call in \
-                 `shield`, or give the surrounding function its own `compensate`"
-            );
-        });
-    }
-
     pub(crate) fn compensation_dropped(&self, key: &Key, function: &str) {
         self.emit(|subscriber| {
             warn!(

@@ -22,7 +22,7 @@ impl History {
                 );
                 self.check(
                     !self.cannot_compensate(call),
-                    "no body starts whose compensation an annotated caller would drop",
+                    "no body starts whose compensation a caller would drop",
                 );
                 self.check_grants_are_logged(call);
                 self.check_reentry(body);
@@ -82,17 +82,14 @@ impl History {
                 is_compatible &= theirs.capacity() == lock.capacity();
             }
             if theirs.is_exclusive() && !self.may_lose(call, key) {
-                let cancelled_at = self.bodies[earlier].cancelled_at;
-                is_too_early |= cancelled_at.is_some_and(|at| at.elapsed() < KEPT_AT_LEAST);
+                let dropped_at = self.bodies[earlier].dropped_at;
+                is_too_early |= dropped_at.is_some_and(|at| at.elapsed() < KEPT_AT_LEAST);
             }
             if lock.is_exclusive() || theirs.is_exclusive() {
                 rises &= self.bodies[earlier].lease.fence_of(key) < fence;
             }
         }
-        self.check(
-            !is_too_early,
-            "an exclusive lock outlives a body that its caller has dropped",
-        );
+        self.check(!is_too_early, "an exclusive lock outlives a body that was dropped");
         // A lease that is held now was also held while the others were looked at.
         if self.is_holding(body) {
             self.check(
@@ -156,8 +153,8 @@ impl History {
             let parent = call.parent.map(|parent| self.bodies[parent].state);
             self.bodies[body].worker.is_none() && (call.has_timed_out || parent == Some(BodyState::Cancelled))
         };
+        self.bodies[body].dropped_at = Some(Instant::now());
         if is_cancelled {
-            self.bodies[body].cancelled_at = Some(Instant::now());
             BodyState::Cancelled
         } else {
             BodyState::Stopped

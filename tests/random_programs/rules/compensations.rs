@@ -21,7 +21,7 @@ impl History {
     }
 
     /// Returns true if the call has a compensation, and a loss would drop it together with a caller
-    /// that has none. A job does not count as such a caller.
+    /// that has none.
     pub(crate) fn cannot_compensate(&self, call: usize) -> bool {
         let dropping = self.dropping_ancestors(call);
         let drops_without_compensation = |(position, body): (usize, &usize)| {
@@ -33,7 +33,7 @@ impl History {
                         .any(|outer| self.call_of(*outer).lock(&lock.key).is_some())
             };
             let caller = self.call_of(*body);
-            self.bodies[*body].worker.is_none() && !caller.has("compensate") && !caller.locks.iter().all(is_shared)
+            !caller.has("compensate") && !caller.locks.iter().all(is_shared)
         };
         self.calls[call].has("compensate") && dropping.iter().enumerate().any(drops_without_compensation)
     }

@@ -70,7 +70,7 @@ fn record_body(replica: &Replica, call: usize) -> usize {
         lease,
         state: BodyState::Running,
         is_known_lost: false,
-        cancelled_at: None,
+        dropped_at: None,
         compensation: Compensation::NotStarted,
         commit: Commit::NotSent,
     });

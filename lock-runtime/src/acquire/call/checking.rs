@@ -13,6 +13,8 @@ use crate::holder::StoredLock;
 
 /// A waiter that times out reuses its queue's last refusal as its error, up to this age.
 const MAX_REFUSAL_AGE: Duration = Duration::from_secs(1);
+/// The same for a waiter that would then be skipped, or run without its lock.
+const MAX_AGE_TO_ACT_ON: Duration = Duration::from_millis(50);
 
 /// Why a call sends its next request, and when.
 #[derive(Debug, Clone, Copy)]
@@ -138,7 +140,7 @@ impl AcquireCall<'_> {
             return Duty::Woken;
         }
         let queue = match &status.queue {
-            Some(queue) if !self.limits.is_in_second_attempt() => queue,
+            Some(queue) if !self.limits.is_in_second_attempt() && !self.limits.waits_for_own_release() => queue,
             Some(_) | None => return Duty::Retry { at: self.next_request },
         };
         if !queue.polls {
@@ -149,11 +151,7 @@ impl AcquireCall<'_> {
             LastReply::Granted { quiet_until, .. } => self.next_request.max(quiet_until),
             LastReply::None | LastReply::Refused { .. } | LastReply::Failed { .. } => self.next_request,
         };
-        if self.limits.waits_for_own_release() {
-            Duty::Retry { at }
-        } else {
-            Duty::Poll { at }
-        }
+        Duty::Poll { at }
     }
 
     /// Returns when a waiter that does not poll sends a request of its own, to detect an outage.
@@ -198,7 +196,12 @@ impl AcquireCall<'_> {
         };
         let age = self.now().since(timing.replied);
         let oldest = self.limits.kept_until.unwrap_or(self.limits.started);
-        if timing.sent < oldest || age > MAX_REFUSAL_AGE {
+        let max_age = if self.options.acts_on_conflict {
+            MAX_AGE_TO_ACT_ON
+        } else {
+            MAX_REFUSAL_AGE
+        };
+        if timing.sent < oldest || age > max_age {
             return None;
         }
         Some(self.conflict(Some(StoredLock {

@@ -139,8 +139,9 @@ impl AcquireCall<'_> {
                 self.next_request = time;
                 Ok(State::Checking)
             }
-            AfterFailure::ReturnConflict => Err(self.conflict(None)),
-            AfterFailure::ReturnFailure => Err(error.into_lock_error(self.keys.first())),
+            // No reply proves it, which is too little to skip the work or to run it unlocked.
+            AfterFailure::ReturnConflict if !self.options.acts_on_conflict => Err(self.conflict(None)),
+            AfterFailure::ReturnConflict | AfterFailure::ReturnFailure => Err(error.into_lock_error(self.keys.first())),
             AfterFailure::RunUnlocked => Ok(State::Done(self.unlocked(error))),
         }
     }

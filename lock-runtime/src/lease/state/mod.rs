@@ -9,11 +9,11 @@
 //! Read the first two with [`LeaseInner::snapshot`], which changes nothing. Every change of the
 //! phase goes through [`LeaseInner::change`], which also reports a loss.
 
-mod dropped_body;
 mod lifecycle;
 mod new_lease;
 mod renewals;
 mod snapshot;
+mod stopped_body;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -25,11 +25,11 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-pub(crate) use self::dropped_body::LONGEST_KEPT;
 use self::lifecycle::{Event, Lifecycle, Loss, Phase};
 pub(crate) use self::new_lease::{HandOffBudget, NewLease, deadline, next_renewal};
 use self::renewals::Renewal;
 pub(crate) use self::snapshot::{Snapshot, Stop, Validity};
+pub(crate) use self::stopped_body::LONGEST_KEPT;
 use crate::backend::{AfterRelease, BackendError, Claim};
 use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::runtime::{Alarm, BackgroundRuntime};
@@ -67,6 +67,8 @@ pub(crate) struct LeaseInner {
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
     is_used: AtomicBool,
+    /// True once a body has started under this lease.
+    pub(crate) has_body: AtomicBool,
     /// True once the shutdown of any manager has refused or stopped a call under this lease.
     has_nested_refusal: AtomicBool,
     /// The mutable state of the lease. User code never runs while this mutex is locked.
@@ -105,7 +107,7 @@ struct State {
     /// When the last body under the lease returned. The release does not count a later expiry as a
     /// loss, because the work is done.
     finished_at: Option<BootInstant>,
-    /// See [`LeaseInner::keep_after_drop`].
+    /// See [`LeaseInner::keep_after_stop`].
     kept_until: Option<BootInstant>,
     /// See [`LeaseInner::notice_loss`].
     loss_noticed_at: Option<BootInstant>,
@@ -142,7 +144,7 @@ pub(crate) struct Ending {
     pub(crate) lost: Option<LostReason>,
     /// True if a tied transaction may still commit.
     pub(crate) is_tied: bool,
-    /// When the lock becomes free, if it is a dropped body that keeps it.
+    /// When the lock becomes free, if it is a stopped body that keeps it.
     pub(crate) kept_until: Option<BootInstant>,
     /// From the grant until the end of the body.
     pub(crate) held_for: Duration,
@@ -191,6 +193,7 @@ impl LeaseInner {
             telemetry,
             handles: AtomicU32::new(1),
             is_used: AtomicBool::new(false),
+            has_body: AtomicBool::new(false),
             has_nested_refusal: AtomicBool::new(false),
             state: Mutex::new(state),
             #[cfg(feature = "once")]
@@ -260,7 +263,7 @@ impl LeaseInner {
         }
     }
 
-    /// Returns what the release leaves behind: the rest of `hold_at_least`, or of a dropped body's
+    /// Returns what the release leaves behind: the rest of `hold_at_least`, or of a stopped body's
     /// time.
     pub(crate) fn after_release(&self) -> AfterRelease {
         let kept_until = self.state.lock().kept_until;
@@ -373,7 +376,10 @@ impl LeaseInner {
             self.record_end_of_work(state, ended);
             state.lifecycle.apply(Event::Release);
             let lost = state.lifecycle.recorded_phase().loss().map(|loss| loss.reason);
-            if lost.is_some() || state.kept_until <= self.end_of_hold_at_least().max(Some(ended)) {
+            // A lease with several keys may still have the others.
+            let is_gone =
+                matches!(lost, Some(LostReason::Missing | LostReason::Taken)) && !self.claim.keys.are_several();
+            if is_gone || state.kept_until <= self.end_of_hold_at_least().max(Some(ended)) {
                 state.kept_until = None;
             }
             Some(Ending {

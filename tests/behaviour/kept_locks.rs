@@ -65,13 +65,15 @@ async fn lock_is_kept_as_long_again_as_body_has_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guard_and_leader_free_their_locks_at_once() {
+async fn guard_and_leadership_free_their_locks_at_once() {
     let fixture = Fixture::memory().await;
     let locks = fixture.manager();
     drop(locks.lock("job").acquire().await.unwrap());
     assert!(!held(locks, "job").await);
-    let leader = locks.election("job").lead(|_| pending::<()>());
-    assert!(timeout(ms(500), leader).await.is_err());
+    let leadership = locks.election("job").campaign().unwrap();
+    assert!(leadership.changed().await);
+    sleep(ms(500)).await;
+    leadership.resign().await;
     assert!(!held(locks, "job").await);
 }
 
@@ -173,4 +175,79 @@ async fn server_ends_kept_lock_without_its_manager() {
         assert!(soon("the lock is free", kept_since(&fixture, dropped)).await >= ms(298));
     })
     .await;
+}
+
+#[distributed_lock(key = "job", on_conflict = "retry", wait = "300ms", on_timeout = "skip", manager = locks)]
+async fn repeat(locks: &LockManager) -> Result<Option<()>, LockError> {
+    Ok(Some(()))
+}
+
+/// The wait of the repeats ends while the lock is kept.
+async fn hang_up_after_repeats(locks: &LockManager, count: usize) {
+    let gate = Gate::default();
+    let mut first = Box::pin(locks.lock("job").run(gate.pass()));
+    poll_until(first.as_mut(), async {
+        gate.entered().await;
+        sleep(ms(600)).await;
+    })
+    .await;
+    let mut repeats = Box::pin(futures_util::future::try_join_all((0..count).map(|_| repeat(locks))));
+    assert!(futures_util::poll!(repeats.as_mut()).is_pending());
+    drop(first);
+    assert_eq!(repeats.await.unwrap(), vec![Some(()); count]);
+}
+
+#[tokio::test]
+async fn call_that_arrived_before_the_drop_waits_too() {
+    each_backend_or_store(async |fixture| hang_up_after_repeats(fixture.manager(), 1).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn whole_queue_that_arrived_before_the_drop_waits_too() {
+    hang_up_after_repeats(&LockManager::in_memory(), 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_waits_for_each_body_that_is_dropped_ahead_of_it_but_not_for_ever() {
+    for (dropped, is_served) in [(3, true), (50, false)] {
+        let locks = LockManager::in_memory();
+        let hang_up = |_| drop_after(locks.lock("job").wait(LONG), Duration::ZERO);
+        let ahead = futures_util::future::join_all((0..dropped).map(hang_up));
+        let began = Instant::now();
+        let last = async { (repeat(&locks).await, began.elapsed()) };
+        let (_, (outcome, took)) = tokio::join!(biased; ahead, last);
+        match outcome {
+            Ok(ran) => assert!(is_served && ran.is_some(), "{dropped}: {ran:?}"),
+            Err(error) => assert!(!is_served && error.is_unavailable(), "{dropped}: {error}"),
+        }
+        assert!(took < ms(5_300), "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_does_not_wait_for_lock_that_another_holder_has_by_now() {
+    let fixture = Fixture::memory().await;
+    drop_after(fixture.manager().lock("job"), ms(2_000)).await;
+    let other = fixture.another_manager();
+    other.force_release("job").await.unwrap();
+    let _guard = other.lock("job").acquire().await.unwrap();
+    let began = Instant::now();
+    assert!(!can_acquire(fixture.manager(), "job").await);
+    assert_eq!(began.elapsed(), Duration::ZERO);
+}
+
+#[test]
+fn next_test_gets_lock_of_paused_test_that_has_ended_in_a_body() {
+    let runtime = |is_paused| {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().start_paused(is_paused).build().unwrap()
+    };
+    for (ran_for, is_next_paused) in [(ms(300), true), (LONG, true), (ms(300), false), (LONG, false)] {
+        let locks = LockManager::in_memory();
+        runtime(true).block_on(async {
+            tokio::spawn(locks.lock("job").run(pending::<()>()));
+            sleep(ran_for).await;
+        });
+        assert!(runtime(is_next_paused).block_on(can_acquire(&locks, "job")));
+    }
 }

@@ -1,4 +1,4 @@
-//! Keeps an exclusive lock for a moment after its body was dropped halfway.
+//! Keeps a lock for a moment after its body was stopped halfway, whoever has stopped it.
 //!
 //! Dropping a future does not take back a write that it has sent. If the next holder began at once,
 //! it could read the row before that write arrives, and one of the two updates would be lost.
@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use super::LeaseInner;
-use crate::options::LockMode;
 
 /// Each caller that gives up in its body leaves the lock unused for this long. A longer time would
 /// starve an overloaded key.
@@ -14,10 +13,10 @@ const SHORTEST_KEPT: Duration = Duration::from_millis(100);
 pub(crate) const LONGEST_KEPT: Duration = Duration::from_secs(2);
 
 impl LeaseInner {
-    /// Records that a body was dropped after it `ran_for` this long. Only an exclusive lock orders
-    /// writes, so no other is kept.
-    pub(crate) fn keep_after_drop(&self, ran_for: Duration) {
-        if self.claim.value.mode != LockMode::Exclusive {
+    /// Records that a body was stopped after it `ran_for` this long. Only a lock that admits one
+    /// holder orders writes, so no other is kept.
+    pub(crate) fn keep_after_stop(&self, ran_for: Duration) {
+        if self.claim.value.mode.capacity() > 1 {
             return;
         }
         let end = self.clock.now().plus(keep_time(ran_for, self.options.ttl));
