@@ -108,28 +108,48 @@ impl Refusal<'_> {
             "55000" if self.is_fatal => Away::Refusing,
             // Out of memory, disk or connections.
             code if code.starts_with("53") => Away::Refusing,
-            PGBOUNCER if self.is_mistake_behind_pgbouncer() => Away::No,
-            // The connection, or the pooler's own, has failed or was ended.
+            // A pooler has one code for all its errors. Those other than PgBouncer use `XX000`.
+            PGBOUNCER if !self.is_outage_behind_pooler() => Away::No,
+            "XX000" if self.is_fatal && self.is_outage_behind_pooler() => Away::Unreachable,
+            // The connection has failed or was ended.
             code if code.starts_with("08") || code.starts_with("57P") => Away::Unreachable,
-            // Other poolers end a session with this code, whatever the reason is.
-            "XX000" if self.is_fatal => Away::Unreachable,
             _ => Away::No,
         }
     }
 
-    fn is_mistake_behind_pgbouncer(self) -> bool {
-        const MISTAKES: [&str; 9] = [
-            "bouncer config error",
-            "does not exist",
-            "login rejected",
-            "no such user",
-            "not permitted to log in",
-            "pg_hba.conf",
-            "server login failed",
-            "SSL required",
-            "unsupported startup parameter",
+    /// Any other text may be about a wrong setting of this client alone. It must not let a body run
+    /// without its lock, beside the clients that can log in.
+    fn is_outage_behind_pooler(self) -> bool {
+        const OUTAGES: [&str; 21] = [
+            // PgBouncer
+            "cannot connect",
+            "connect failed",
+            "conn crashed",
+            "server connection closed",
+            "DNS lookup failed",
+            "has been failing, try again later",
+            "timeout",
+            "no more connections allowed",
+            "does not allow connections",
+            "is disabled",
+            "shutting down",
+            // PostgreSQL, whose text PgBouncer passes on
+            "the database system is",
+            "too many connections",
+            "too many clients",
+            "connection slots are reserved",
+            "is not currently accepting",
+            // Pgpool-II
+            "all backend nodes are down",
+            "failed to create a backend connection",
+            "pgpool is not accepting",
+            // Supavisor
+            "Max client connections reached",
+            "Connection failed",
         ];
-        self.wrong_part().is_some() || MISTAKES.iter().any(|text| self.message.contains(text))
+        // A text may quote the name of a user, a database or a parameter.
+        let is_mistake = self.wrong_part().is_some() || self.message.contains("startup parameter");
+        !is_mistake && OUTAGES.iter().any(|text| self.message.contains(text))
     }
 
     fn wrong_part(self) -> Option<WrongPart> {
@@ -435,6 +455,13 @@ mod tests {
             (pgbouncer("no more connections allowed (max_client_conn)"),         Transient, Unreachable, None),
             (pgbouncer("pgbouncer cannot connect to server"),                    Transient, Unreachable, None),
             (pgbouncer("server conn crashed?"),                                  Transient, Unreachable, None),
+            (pgbouncer("query_wait_timeout"),                                    Transient, Unreachable, None),
+            (pgbouncer("server login has been failing, try again later"),        Transient, Unreachable, None),
+            (fatal("XX000", "Max client connections reached"),                   Transient, Unreachable, None),
+            (fatal("XX000", "Tenant or user not found"),                         Transient, No,          None),
+            (pgbouncer("no authentication method is found"),                     Transient, No,          None),
+            (pgbouncer("a text of a later version"),                             Transient, No,          None),
+            (pgbouncer("unsupported startup parameter: statement_timeout"),      Transient, No,          None),
             (pgbouncer("SSL required"),                                          Transient, No,          None),
             (pgbouncer("login rejected"),                                        Transient, No,          None),
             (pgbouncer("server login failed: wrong password type"),              Transient, No,          None),
