@@ -191,9 +191,6 @@ pub(crate) struct LeasedJobs {
     /// The time until there may be another job to lease. `None` if waiting alone will not make any
     /// job available.
     pub(crate) next: Option<Duration>,
-    /// `Some` if the server has evicted some of the job queue's data since the last request.
-    /// Contains the number of jobs that became dead letters as a result.
-    pub(crate) lost_to_eviction: Option<u64>,
     pub(crate) duty: PollDuty,
     /// True if a job was left in the queue, because it did not fit into a small reply.
     pub(crate) has_skipped_large_job: bool,

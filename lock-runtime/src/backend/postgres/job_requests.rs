@@ -322,7 +322,6 @@ impl Leased {
             dead: self.dead.into_iter().map(dead).collect(),
             unsupported: self.unsupported.into_iter().map(unsupported).collect(),
             next: self.next_ms.map(Duration::from_millis),
-            lost_to_eviction: None,
             duty: match self.is_watcher {
                 None => PollDuty::Itself,
                 Some(true) => PollDuty::Fleet,

@@ -390,9 +390,6 @@ impl<'a> Poller<'a> {
             let error = "the job became a dead letter, because its workers stopped or none could run it";
             self.context.record_not_run(job.id, &job.group, &job.payload, error);
         }
-        if let Some(dead_letters) = reply.lost_to_eviction {
-            telemetry::evicted(dead_letters);
-        }
     }
 
     fn request(&self, wanted: usize) -> LeaseJobsRequest {

@@ -264,14 +264,6 @@ pub(super) fn dead_lettered(context: &ManagerContext, job: &DeadJob) {
     });
 }
 
-pub(super) fn evicted(dead_letters: u64) {
-    error!(
-        dead_letters,
-        "Redis evicted part of the job queue to free memory; unrecoverable jobs are now dead letters. Set \
-         `maxmemory-policy noeviction` on the server"
-    );
-}
-
 pub(super) fn state_missing(missing: &str) {
     warn!("{missing}. If no worker can run this function, its jobs become dead letters after an hour");
 }

@@ -14,7 +14,7 @@ const PERMISSIONS: &str = "grant the permissions listed in `lock_runtime::guide:
     EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE, TIME, EXISTS, ZADD, ZREM and \
     ZRANGE on the namespace's keys and channels, and should have INFO, WAIT and PUBSUB";
 /// Added if the server does not name the command, which may then be one of these.
-const SCRIPT_PERMISSIONS: &str = "Jobs, `shared` and `permits` also use HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZSCORE, \
+const SCRIPT_PERMISSIONS: &str = "Jobs, `shared` and `permits` also use HGET, HSET, HDEL, HLEN, HSCAN, ZSCORE, \
     ZCARD, ZCOUNT, ZRANGEBYSCORE, ZREVRANGE and ZREMRANGEBYSCORE";
 const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the command";
 const LOGIN_REFUSED: &str = "the Redis server rejected the user name or password";

@@ -1,7 +1,7 @@
 -- Leases due jobs to a worker.
 --
 -- Returns {leased, dead, unsupported, ms until the next job may be ready or -1, 1 if a job was too
--- large}. After a repair (repair.lua), a sixth value counts the lost jobs. The lists contain:
+-- large}. The lists contain:
 --   leased       {id, token, group, payload, tried, attempts, delay, age, stalls, missed slots,
 --                1 if it has a digest}
 --   dead         {id, group, payload}
@@ -232,8 +232,4 @@ end
 if next_in == 0 then
   wake_worker()
 end
-local lost = tonumber(redis.call('HGET', LEASES, LOST))
-if lost then
-  redis.call('HDEL', LEASES, LOST)
-end
-return {leased, dead, unsupported, next_in, has_skipped_large_job and 1 or 0, lost}
+return {leased, dead, unsupported, next_in, has_skipped_large_job and 1 or 0}

@@ -25,7 +25,7 @@
 --   be leased
 -- - `running` (zset): id -> time at which the lease expires
 -- - `leases` (hash): lease token -> job id. After the lease ends, see `end_lease`. Also the id of a
---   coalesced call -> '=' and the id of its job. repair.lua stores its state here too.
+--   coalesced call -> '=' and the id of its job.
 -- - `dead` (zset): id -> time of death in fractional ms, unique within a group
 -- - `ended` (zset): prefixed id -> expiry time. Prefixes: 'd:' done job, 'c:' cancelled job, 't:'
 --   field of `leases`, 's:' retry request, 'w:' worker

@@ -3,7 +3,6 @@
 //! Every operation is one script, and `lib.lua` describes the keys. All keys of a namespace share a
 //! hash tag, so they are on one cluster node. All times come from the server's clock.
 
-mod repair;
 mod reply;
 mod scripts;
 #[cfg(all(test, feature = "__all_tests"))]
@@ -15,10 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::Value;
-use tokio::sync::Mutex;
 use uuid::Uuid;
-
-use crate::background::random::random_id;
 
 use self::scripts::{
     CANCEL, COUNT, ENQUEUE, EXTEND, FIND, FIRST_OVERDUE, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, SIGN_OFF,
@@ -78,12 +74,6 @@ pub(crate) struct RedisJobBackend {
     /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all
     /// keys.
     channel: String,
-    /// Identifies this store during a repair. Only one id may repair at a time. All of the store's
-    /// tasks share this id, so that a new task can resume an interrupted repair at once.
-    repair_id: Uuid,
-    /// The non-retryable error of the last repair, if any. The repair task holds this mutex while
-    /// it runs, so a caller can wait for the repair by locking the mutex.
-    repair_failure: Arc<Mutex<Option<BackendError>>>,
 }
 
 impl RedisJobBackend {
@@ -96,8 +86,6 @@ impl RedisJobBackend {
             background,
             keys: KEYS.map(|key| format!("{channel}:{key}")),
             channel,
-            repair_id: random_id(),
-            repair_failure: Arc::default(),
         }
     }
 
@@ -121,17 +109,19 @@ impl RedisJobBackend {
         }
     }
 
-    /// Runs a script on the node that has the keys. If keys were evicted, waits for the repair and
-    /// retries.
+    /// Runs a script on the node that has the keys.
     async fn run(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<Value> {
         let deadline = crate::backend::deadline(&self.background, timeout)?;
-        loop {
-            let reply = self.servers.run(&self.keys[0], call, &deadline).await?;
-            if reply::repair_status(&reply).is_none() {
-                return Ok(reply);
-            }
-            self.wait_for_repair(&deadline).await?;
-        }
+        self.servers.run(&self.keys[0], call, &deadline).await
+    }
+
+    fn damage(&self) -> BackendError {
+        let reason = format!(
+            "no job can run, because some of the job queue's Redis keys were evicted or deleted; set \
+             `maxmemory-policy noeviction`, and restore a backup, or run `DEL {}`. The queue's jobs are then lost",
+            self.keys.join(" ")
+        );
+        BackendError::permanent(reason)
     }
 
     async fn request<T>(
@@ -198,7 +188,6 @@ impl JobBackend for RedisJobBackend {
             let deadline = crate::backend::deadline(&self.background, timeout)?;
             let [jobs, _, groups, .., scheduled_groups] = &self.keys;
             let last_job = match self.servers.run_unsplit(jobs, &script, &deadline).await? {
-                Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
                 // `None` means that the script did not run, because a slot migration has spread its
                 // keys over several nodes. Read one key at a time instead, so that the migration
@@ -238,7 +227,13 @@ impl JobBackend for RedisJobBackend {
                 supported.len(),
             ))
             .args(supported.iter().chain(tokens).map(Uuid::to_string));
-        Box::pin(self.request("lease", script, timeout, reply::leased_jobs))
+        Box::pin(async move {
+            let reply = self.run(&script, timeout).await?;
+            if reply::is_damaged(&reply) {
+                return Err(self.damage());
+            }
+            reply::leased_jobs(&reply).ok_or_else(|| reply::unexpected("lease"))
+        })
     }
 
     fn sign_off(&self, worker_id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {

@@ -26,23 +26,9 @@ pub(super) fn unexpected(script: &str) -> BackendError {
     BackendError::new(BackendErrorKind::Permanent, Away::No, Applied::Unknown, reason)
 }
 
-/// The reply of a job script that could not run its operation, because the queue must be repaired
-/// first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RepairStatus {
-    /// The script repaired part of the queue.
-    Advanced,
-    /// The script did nothing, because a repair that another request started is in progress.
-    Busy,
-}
-
-/// Parses a repair status. `None` means that the queue is intact and the operation ran.
-pub(super) fn repair_status(reply: &Value) -> Option<RepairStatus> {
-    match reply {
-        Value::SimpleString(status) if status == "REPAIRING" => Some(RepairStatus::Advanced),
-        Value::SimpleString(status) if status == "BUSY" => Some(RepairStatus::Busy),
-        _ => None,
-    }
+/// Returns true if a poll has found that some of the queue's keys are missing.
+pub(super) fn is_damaged(reply: &Value) -> bool {
+    matches!(reply, Value::SimpleString(status) if status == "DAMAGED")
 }
 
 pub(super) fn is_stored(reply: &Value) -> bool {
@@ -65,7 +51,7 @@ pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {
 }
 
 pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
-    let [leased, dead, unsupported, next, has_skipped, lost @ ..] = array(reply)? else {
+    let [leased, dead, unsupported, next, has_skipped] = array(reply)? else {
         return None;
     };
     Some(LeasedJobs {
@@ -87,7 +73,6 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
             _ => None,
         })?,
         next: duration_or_none(next)?,
-        lost_to_eviction: lost.first().and_then(number),
         duty: PollDuty::Itself,
         has_skipped_large_job: flag(has_skipped)?,
     })

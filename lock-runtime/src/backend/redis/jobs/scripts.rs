@@ -1,32 +1,23 @@
-//! The scripts of the job backend. Most begin with `overdue.lua`, `lib.lua` and `repair.lua`.
+//! The scripts of the job backend. Most begin with `overdue.lua` and `lib.lua`.
 
 use crate::backend::redis::client::script::LuaScript;
 
-/// Builds a script whose files run only if the queue needs no repair.
 macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(&[
             include_str!("overdue.lua"),
             include_str!("lib.lua"),
-            include_str!("repair.lua"),
-            include_str!("repair_first.lua"),
             $(include_str!($file)),+
         ])
     };
 }
 
-pub(super) static REPAIR: LuaScript = LuaScript::new(&[
-    include_str!("overdue.lua"),
-    include_str!("lib.lua"),
-    include_str!("repair.lua"),
-    include_str!("repair_next.lua"),
-]);
 pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
 pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 /// The half of [`HAS_UNFINISHED`] that needs only the key `scheduled_groups`.
 pub(super) static FIRST_OVERDUE: LuaScript =
     LuaScript::new(&[include_str!("overdue.lua"), include_str!("first_overdue.lua")]);
-pub(super) static LEASE: LuaScript = script!("lease.lua");
+pub(super) static LEASE: LuaScript = script!("damage.lua", "lease.lua");
 pub(super) static SIGN_OFF: LuaScript = script!("sign_off.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");
 pub(super) static START: LuaScript = script!("start.lua");

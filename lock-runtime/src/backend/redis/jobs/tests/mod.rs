@@ -12,8 +12,6 @@ use crate::backend::jobs::tests::{StoreFixture, conformance};
 use crate::backend::jobs::{DueTime, JobResult};
 use crate::backend::outbox::cleanup::Server as _;
 use crate::backend::redis::client::hash_slot::slot;
-use crate::backend::redis::jobs::reply::RepairStatus;
-use crate::backend::redis::jobs::scripts::REPAIR;
 use crate::backend::redis::test_server::{Server, started};
 use crate::backend::redis::{BackendSettings, RedisBackend};
 use crate::backend::{Applied, BackendResult};
@@ -409,189 +407,51 @@ async fn documented_permissions_are_necessary_and_sufficient() {
     }
 }
 
-/// Enqueues more jobs, in two groups, than one repair step can handle. Returns their ids.
-async fn many_jobs(store: &dyn JobBackend) -> Vec<Uuid> {
-    let jobs: Vec<_> = (0..1_200)
-        .map(|n| NewJob {
-            limit: 10_000,
-            ..call(if n < 1_100 { "long" } else { "short" })
-        })
-        .collect();
-    for job in &jobs {
-        store.enqueue(std::slice::from_ref(job), TIMEOUT).await.unwrap();
-    }
-    jobs.iter().map(|job| job.id).collect()
-}
-
-fn repair_status(server: &Server, script: &ScriptCall) -> Option<RepairStatus> {
-    let command = script.with_source();
-    let words = command.args_iter().map(|word| match word {
-        redis::Arg::Simple(word) => str::from_utf8(word).unwrap(),
-        _ => panic!("only simple arguments"),
-    });
-    reply::repair_status(&server.run(&words.collect::<Vec<_>>()))
-}
-
-fn script_call(script: &'static LuaScript) -> ScriptCall {
-    let keys = KEYS.map(queue_key);
-    script.keys(keys.len()).args(keys.iter()).arg(("channel", 600_000))
-}
-
-/// Runs one repair step. Returns true if more are needed.
-fn is_repair_step(server: &Server) -> bool {
-    repair_status(server, &script_call(&REPAIR).arg("test")) == Some(RepairStatus::Advanced)
-}
-
 fn queue_key(name: &str) -> String {
     format!("shop:distributed-lock:{{queue:shop:}}:{name}")
 }
 
-/// Leases and completes all jobs. Returns their ids, with the group `long` first.
-async fn drain(store: &dyn JobBackend) -> Vec<Uuid> {
-    let mut ran = Vec::new();
-    loop {
-        let leased = store.lease(&request(&[Uuid::new_v4()]), TIMEOUT).await.unwrap().leased;
-        let [job] = &leased[..] else { break };
-        settle(store, (job.id, job.token), &JobResult::Done).await;
-        ran.push((job.group.clone(), job.id));
-    }
-    ran.sort_by(|(group, _), (other, _)| group.cmp(other));
-    ran.into_iter().map(|(_, id)| id).collect()
-}
-
 #[tokio::test]
-async fn large_queue_is_repaired_in_steps_despite_further_evictions() {
+async fn poll_finds_each_missing_key_and_deletes_nothing() {
     let (store, server) = calls();
-    let ids = many_jobs(&*store).await;
-    let token = Uuid::new_v4();
-    let first = store.lease(&request(&[token]), TIMEOUT).await.unwrap().leased[0].id;
-    let cause = "unreadable".to_owned();
-    let error = "too new".to_owned();
-    settle(&*store, (first, token), &JobResult::Unsupported { cause, error }).await;
-    let evict = |name: &str| server.run::<u8>(&["DEL", &queue_key(name)]);
-    assert_eq!(evict("heads"), 1);
-    let steps = std::iter::repeat_with(|| is_repair_step(&server))
-        .take_while(|is_step| *is_step)
-        .count();
-    assert!(steps > 4, "{steps}");
-    for (before, name) in [
-        (1, "groups"),
-        (steps / 2, "leases"),
-        (steps - 1, "pending"),
-        (steps - 1, "nexts"),
-        (steps - 1, "unsupported"),
-    ] {
-        assert_eq!(evict("heads"), 1);
-        assert!((0..before).all(|_| is_repair_step(&server)));
-        assert_eq!(evict(name), 1, "{name}");
-        // The steps above block the backend's runtime, so a reconnect may have timed out meanwhile.
-        let ask = || store.has_unfinished("other", LONG);
-        assert!(!futures_util::TryFutureExt::or_else(ask(), |_| ask()).await.unwrap());
-        assert!(!is_repair_step(&server), "{name}");
-    }
-    assert_eq!(drain(&*store).await, ids);
-}
-
-#[tokio::test]
-async fn evicted_jobs_keep_order_after_dead_set_is_evicted() {
-    let (store, server) = calls();
-    let ids = many_jobs(&*store).await;
-    assert_eq!(server.run::<u8>(&["DEL", &queue_key("jobs")]), 1);
-    let reply = store.lease(&request(&[]), LONG).await.unwrap();
-    assert_eq!(reply.lost_to_eviction, Some(1_200));
-    assert_eq!(server.run::<u8>(&["DEL", &queue_key("dead")]), 1);
-    while store
-        .sweep_dead(u64::MAX, 200, DeadJobAction::Retry, TIMEOUT)
-        .await
-        .unwrap()
-        > 0
-    {}
-    assert_eq!(drain(&*store).await, ids);
-}
-
-#[tokio::test]
-async fn concurrent_requests_wait_for_single_repairing_client() {
-    let (store, server) = calls();
-    let ids = many_jobs(&*store).await;
-    assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);
-    let operation = || repair_status(&server, &script_call(&COUNT));
-    assert_eq!(operation(), Some(RepairStatus::Advanced));
-    assert_eq!(operation(), Some(RepairStatus::Busy));
-
-    let began = std::time::Instant::now();
-    assert!(is_repair_step(&server));
-    let other = repair_status(&server, &script_call(&REPAIR).arg("other"));
-    // On a slow machine, `TAKEOVER` (1 s) may already have passed, so `other` may take over.
-    assert!(other == Some(RepairStatus::Busy) || began.elapsed() > Duration::from_millis(990));
-
-    // This test stops repairing, so the store must take over. Deny UNLINK to cover the fallback to
-    // DEL.
-    server.run::<()>(&["ACL", "SETUSER", "default", "-unlink"]);
-    let crowd = (0..200).map(|_| store.has_unfinished("long", LONG));
-    let replies = futures_util::future::try_join_all(crowd).await.unwrap();
-    assert_eq!(replies, [true; 200]);
-    assert_eq!(drain(&*store).await, ids);
-}
-
-#[tokio::test]
-async fn lease_that_expired_during_repair_is_restarted() {
-    let (store, server) = calls();
-    let (id, token) = enqueue_and_lease(&*store, "running").await;
-    many_jobs(&*store).await;
-    assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);
-    assert!(is_repair_step(&server));
-    server.run::<()>(&["ZADD", &queue_key("running"), "XX", "1", &id.to_string()]);
-    while is_repair_step(&server) {}
-    store.lease(&request(&[]), TIMEOUT).await.unwrap();
-    assert_eq!(store.extend(&[(id, token)], LONG, TIMEOUT).await.unwrap(), [true]);
-}
-
-#[tokio::test]
-async fn repair_task_does_not_keep_manager_runtime_alive() {
-    let (first, server) = calls();
-    many_jobs(&*first).await;
-    assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);
-    assert!(is_repair_step(&server));
-
-    let background = Arc::new(BackgroundRuntime::on_own_thread().unwrap());
-    let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
-    second.outbox().start(&background);
-    let store = jobs(Arc::new(second), "shop:");
-    // Keep the repair running forever: each added entry changes the queue's size, which restarts
-    // the repair.
-    let repair_until = async |is_over: &dyn Fn() -> bool| {
-        while !is_over() {
-            server.run::<()>(&["ZADD", &queue_key("workers"), "0", &Uuid::new_v4().to_string()]);
-            is_repair_step(&server);
-            tokio::time::sleep(Duration::from_millis(10)).await;
+    let needed = |name: &&str| !["ended", "workers", "idle"].contains(name);
+    for name in KEYS.into_iter().filter(needed) {
+        server.run::<()>(&["FLUSHALL"]);
+        let text = || "any".to_owned();
+        let dead = JobResult::Dead {
+            cause: text(),
+            error: text(),
+        };
+        let unsupported = JobResult::Unsupported {
+            cause: text(),
+            error: text(),
+        };
+        for (group, result) in [
+            ("dead", Some(dead)),
+            ("unsupported", Some(unsupported)),
+            ("running", None),
+        ] {
+            store.enqueue(&[call(group)], TIMEOUT).await.unwrap();
+            let token = Uuid::new_v4();
+            let id = store.lease(&request(&[token]), TIMEOUT).await.unwrap().leased[0].id;
+            if let Some(result) = result {
+                settle(&*store, (id, token), &result).await;
+            }
         }
-    };
-    let caller = tokio::spawn(async move { store.count(Duration::from_millis(500)).await });
-    repair_until(&|| caller.is_finished()).await;
+        let waiting = [call("due"), call("due"), after("later", LONG)];
+        for job in waiting {
+            store.enqueue(&[job], TIMEOUT).await.unwrap();
+        }
+        store.lease(&request(&[]), TIMEOUT).await.unwrap();
 
-    let weak = Arc::downgrade(&background);
-    drop(background);
-    let ended = tokio::time::timeout(TIMEOUT, repair_until(&|| weak.strong_count() == 0)).await;
-    assert!(ended.is_ok(), "the runtime was not dropped");
-}
-
-#[tokio::test]
-async fn scheduled_job_survives_eviction_or_becomes_dead_letter() {
-    for (name, state) in [
-        ("scheduled", JobState::Scheduled),
-        ("scheduled_groups", JobState::Scheduled),
-        ("groups", JobState::Scheduled),
-        ("jobs", JobState::Dead),
-        ("payloads", JobState::Dead),
-    ] {
-        let (store, server) = calls();
-        let job = after("later", LONG);
-        store.enqueue(std::slice::from_ref(&job), TIMEOUT).await.unwrap();
-        store.enqueue(&[call("now")], TIMEOUT).await.unwrap();
-        assert_eq!(server.run::<u8>(&["DEL", &queue_key(name)]), 1);
-        let listed = store.list(state, 0, 9, TIMEOUT).await.unwrap();
-        assert!(listed.iter().any(|record| record.id == job.id), "{name}");
-        assert!(!store.has_unfinished("later", TIMEOUT).await.unwrap(), "{name}");
-        assert!(!is_repair_step(&server), "{name}");
+        assert_eq!(server.run::<u8>(&["DEL", &queue_key(name)]), 1, "{name}");
+        let keys = server.run::<u8>(&["DBSIZE"]);
+        let failure = store.lease(&request(&[Uuid::new_v4()]), TIMEOUT).await.unwrap_err();
+        assert!(
+            failure.reason.contains("evicted or deleted"),
+            "{name}: {}",
+            failure.reason
+        );
+        assert_eq!(server.run::<u8>(&["DBSIZE"]), keys, "{name}");
     }
 }
