@@ -61,7 +61,6 @@ const EACH_NIGHT: &[Step] = &[
     ("feature sets", feature_sets),
     ("lints of integrations", integrations::lint),
     ("links in programs", programs_documentation),
-    ("models", models),
     ("simulation", simulation),
     ("seeds of all tests", simulation_tests),
     ("chaos", test::short_chaos),
@@ -248,10 +247,6 @@ fn documentation(shell: &Shell) -> Result<()> {
 fn programs_documentation(shell: &Shell) -> Result<()> {
     let mut command = shell.cargo(["doc", "--workspace", "--no-deps"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
-}
-
-fn models(shell: &Shell) -> Result<()> {
-    shell.run(&mut shell.cargo(["test", "--package", "lock-models"]))
 }
 
 /// Runs more seeds than the simulation's tests do, in an optimized build.

@@ -18,13 +18,8 @@ const LIBRARY: &[&str] = &[
 ];
 
 /// The packages of all steps of `cargo xtask ci` here. Another selection would change the features
-/// of their dependencies, and cause a rebuild. The models and the stores are steps of their own.
-const WORKSPACE: &[&str] = &[
-    "--workspace",
-    "--exclude=lock-models",
-    "--exclude=lock-kubernetes",
-    "--exclude=lock-mysql",
-];
+/// of their dependencies, and cause a rebuild. The stores are steps of their own.
+const WORKSPACE: &[&str] = &["--workspace", "--exclude=lock-kubernetes", "--exclude=lock-mysql"];
 
 /// The suites of `cargo xtask test`. They need no server but Redis and PostgreSQL.
 const MAIN_SUITES: [&str; 2] = ["behaviour", "shapes"];

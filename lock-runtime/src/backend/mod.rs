@@ -145,7 +145,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     }
 
     /// Splits a multi-lock claim into parts that can each be acquired atomically. The order of the
-    /// parts is the same for all callers.
+    /// parts is the same for all callers, or two of them could refuse each other for ever.
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         let mut steps = claim.parts().into_owned();
         steps.sort_unstable_by(|one, other| one.name().cmp(other.name()));

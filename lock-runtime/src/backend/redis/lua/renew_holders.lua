@@ -15,6 +15,7 @@ for i = 1, count do
   local held = redis.pcall('GET', lock)
   local is_together = type(held) == 'string' and mode_of(held)
   local valid_until = is_together and redis.pcall('ZSCORE', holders, value)
+  -- An expired holder must not come back, because it would overtake an exclusive waiter.
   if type(valid_until) == 'string' and tonumber(valid_until) > now then
     -- This PEXPIRE only serves to be the script's first write; `end_with_last` sets the real
     -- expiry. A server that is out of memory rejects ZADD, unless the script has already written

@@ -51,10 +51,11 @@
 //! confirmed both tokens. Its counter had passed the first token before it confirmed the second, so
 //! the two differ.
 //!
-//! A server that lost its counter restores it from the other servers before it votes again. If too
-//! few of them reply, or the counter was deleted, the counter restarts at the server's time plus 10
-//! ms. This relies on tokens staying close to the clock, so a server rejects proposals that are too
-//! far ahead (`redis/lua/acquire_vote.lua`).
+//! A server that lost its counter restores it from the other servers before it votes again. It
+//! reads all of them, because any one may have missed the highest token. If too few of them reply,
+//! or the counter was deleted, the counter restarts at the server's time plus 10 ms. This relies on
+//! tokens staying close to the clock, so a server rejects proposals that are too far ahead
+//! (`redis/lua/acquire_vote.lua`).
 
 mod acquire;
 mod admin;

@@ -292,6 +292,7 @@ local function take(lock, claim, ttl_ms)
   -- Write the holder set first, so that a user without permission for it takes no lock.
   if claim.mode then
     if is_first then
+      -- The set of a lock that was deleted would count against the new holders.
       redis.call('DEL', lock.holders)
     end
     lock.count = lock.count + redis.call('ZADD', lock.holders, now() + ttl_ms, claim.value)
