@@ -5,10 +5,9 @@ use std::collections::HashMap;
 use futures_util::stream::BoxStream;
 use lock_runtime::store::StoreError;
 use sqlx::mysql::{MySqlConnectOptions, MySqlQueryResult, MySqlRow};
-use sqlx::{AssertSqlSafe, ConnectOptions, Connection as _, Either, Executor, MySqlConnection};
+use sqlx::{AssertSqlSafe, ConnectOptions, Connection as _, Decode, Either, Executor, MySql, MySqlConnection, Row};
 
 use crate::error::{USE_ROW_FORMAT, USE_TLS, explain, explain_login, read_only};
-use crate::sql::column;
 
 /// - `READ COMMITTED` takes no gap locks, which would block neighbouring keys.
 /// - Outside UTC, the clock is an hour off when summer time ends.
@@ -149,4 +148,9 @@ impl Connection {
         // An error means that the connection is closed already.
         let _ = self.inner.close().await;
     }
+}
+
+/// Reads a column without sqlx's type check, which refuses to read a binary column as text.
+pub(crate) fn column<'r, T: Decode<'r, MySql>>(row: &'r MySqlRow, index: usize) -> Result<T, StoreError> {
+    row.try_get_unchecked(index).map_err(explain)
 }

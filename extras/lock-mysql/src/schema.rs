@@ -6,9 +6,9 @@
 use lock_runtime::store::StoreError;
 use sqlx::mysql::MySqlRow;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, column};
 use crate::error::{DEADLOCK, NO_SUCH_TABLE, explain, number};
-use crate::sql::{LOCKS, STATE, VALUES, column};
+use crate::sql::{LOCKS, STATE, VALUES};
 
 /// The SQL statements that create the store's tables in the current database. Put them into a
 /// migration if the application's user may not create tables. They are safe to run twice.

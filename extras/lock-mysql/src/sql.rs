@@ -5,10 +5,6 @@
 
 use std::time::Duration;
 
-use lock_runtime::store::StoreError;
-use sqlx::mysql::MySqlRow;
-use sqlx::{Decode, MySql, Row};
-
 pub(crate) const LOCKS: &str = "distributed_lock_locks";
 pub(crate) const VALUES: &str = "distributed_lock_values";
 pub(crate) const STATE: &str = "distributed_lock_state";
@@ -37,9 +33,4 @@ pub(crate) fn literal(bytes: impl AsRef<[u8]>) -> String {
 /// Returns an expression for `ttl` from now. The limit keeps the sum within a `BIGINT`.
 pub(crate) fn expiry(ttl: Duration) -> String {
     format!("{CLOCK} + {}", ttl.as_micros().min(1 << 62))
-}
-
-/// Reads a column without sqlx's type check, which refuses to read a binary column as text.
-pub(crate) fn column<'r, T: Decode<'r, MySql>>(row: &'r MySqlRow, index: usize) -> Result<T, StoreError> {
-    row.try_get_unchecked(index).map_err(crate::error::explain)
 }

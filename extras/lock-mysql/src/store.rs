@@ -14,10 +14,10 @@ use lock_runtime::store::{LockRecord, LockStore, Ownership, Page, StoreError};
 use sqlx::mysql::MySqlRow;
 use tokio::time::timeout;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, column};
 use crate::error::no_reply;
 use crate::pool::{Class, Pool, Reply};
-use crate::sql::{CLOCK, LOCKS, STATE, VALUES, column, expiry, literal};
+use crate::sql::{CLOCK, LOCKS, STATE, VALUES, expiry, literal};
 use crate::sweep::Sweeper;
 use crate::{options, schema};
 

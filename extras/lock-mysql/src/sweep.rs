@@ -10,11 +10,11 @@ use lock_runtime::store::StoreError;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, column};
 use crate::error::{explain, no_reply};
 use crate::pool::{Class, Pool, lock};
 use crate::schema::VERSION;
-use crate::sql::{CLOCK, LOCKS, STATE, VALUES, column, literal};
+use crate::sql::{CLOCK, LOCKS, STATE, VALUES, literal};
 
 /// How long an unused row stays. This is much longer than a statement may wait for a row.
 const GRACE: Duration = Duration::from_secs(60);

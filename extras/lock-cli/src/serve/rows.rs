@@ -11,6 +11,9 @@ use crate::hold_status::is_stuck;
 use crate::output::printable;
 use crate::queue::dead_letter_json;
 
+/// The most locks that one list of the page shows.
+pub(super) const MOST_LOCKS: usize = 200;
+
 /// The field that a row's button sends back. It is never shown, so it is not escaped.
 const TARGET: &str = "target";
 

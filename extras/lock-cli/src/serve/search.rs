@@ -6,7 +6,7 @@ use lock_runtime::admin;
 use lock_runtime::jobs::{JobState, QueueCounts};
 use serde_json::{Value, json};
 
-use super::snapshot::MOST_LOCKS;
+use super::rows::MOST_LOCKS;
 use super::{Site, rows};
 use crate::held::Held;
 use crate::output::printable;

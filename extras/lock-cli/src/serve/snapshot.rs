@@ -5,6 +5,7 @@ use std::time::Duration;
 use lock_runtime::LockError;
 use serde_json::{Value, json};
 
+use super::rows::MOST_LOCKS;
 use super::search::Search;
 use super::{Site, rows};
 use crate::CliError;
@@ -15,7 +16,6 @@ use crate::schedules::{self, Scheduled};
 use crate::server::Found;
 use crate::watch::Oldest;
 
-pub(super) const MOST_LOCKS: usize = 200;
 /// On average, one search makes Redis scan at most this many keys in a second.
 const KEYS_PER_SECOND: u64 = 100_000;
 /// On average, one search reads at most this many locks, jobs and schedules in a second.

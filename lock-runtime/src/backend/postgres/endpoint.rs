@@ -37,6 +37,11 @@ const NO_TIMEOUT: Duration = Duration::from_secs(i32::MAX.unsigned_abs() as u64)
 /// their I/O. `T` is the TLS stream.
 type Session<T> = (Client, Connection<Limited<Box<dyn Stream>>, T>);
 
+struct FailedAttempt {
+    error: BackendError,
+    began_tls: bool,
+}
+
 #[derive(Clone)]
 pub(super) struct Endpoint {
     /// A host name, an IP address, or the directory of a Unix socket.
@@ -146,7 +151,10 @@ impl Endpoint {
         }
         let file_problem = file_problem.as_deref();
         let (first_mode, second_mode) = self.encryption.attempts();
-        let (first, began_tls) = match self.attempt(&mut config, first_mode, limit, file_problem).await {
+        let FailedAttempt {
+            error: first,
+            began_tls,
+        } = match self.attempt(&mut config, first_mode, limit, file_problem).await {
             Ok(connected) => return Ok(connected),
             Err(failed) => failed,
         };
@@ -169,9 +177,9 @@ impl Endpoint {
                 }
                 return Ok(connected);
             }
-            Err((second, _)) if began_tls => (first, second),
-            Err((second, true)) => (second, first),
-            Err((_, false)) => return Err(first),
+            Err(second) if began_tls => (first, second.error),
+            Err(second) if second.began_tls => (second.error, first),
+            Err(_) => return Err(first),
         };
         // Both attempts failed, so report the TLS attempt's error. But the plaintext attempt
         // decides if it failed only temporarily. A rejected plaintext login (`depends_on_tls`)
@@ -189,18 +197,21 @@ impl Endpoint {
         Err(with_tls)
     }
 
-    /// Makes one attempt to log in. The `bool` in the error is true if the TLS handshake had
-    /// started. `file_problem` says why the password file has given no password.
+    /// Makes one attempt to log in. `file_problem` says why the password file has given no
+    /// password.
     async fn attempt(
         &self,
         config: &mut Config,
         mode: SslMode,
         limit: &StatementLimit,
         file_problem: Option<&str>,
-    ) -> Result<Session<impl TlsStream + Send + Unpin + use<>>, (BackendError, bool)> {
-        let stream = self.open_stream().await.map_err(|failure| (failure, false))?;
-        let stream = limit.apply_to(limit.writes.watch(stream));
+    ) -> Result<Session<impl TlsStream + Send + Unpin + use<>>, FailedAttempt> {
         let mut began_tls = false;
+        let stream = self
+            .open_stream()
+            .await
+            .map_err(|error| FailedAttempt { error, began_tls })?;
+        let stream = limit.apply_to(limit.writes.watch(stream));
         let handshake = Handshake(|plain: Limited<_>| {
             began_tls = true;
             let secured = self.encryption.handshake(plain.stream);
@@ -226,7 +237,10 @@ impl Endpoint {
                 }
                 (None, _) => {}
             }
-            (failure, began_tls)
+            FailedAttempt {
+                error: failure,
+                began_tls,
+            }
         })
     }
 
