@@ -350,14 +350,10 @@ impl LockManagerBuilder {
     /// PostgreSQL, a lease with a tie is handed off only if that was a `TiedTransaction`, and it
     /// has committed.
     ///
-    /// So that other processes get their turn, a lease is handed off only in the first 100 ms after
-    /// the backend granted it. It is handed off at most as many times as there were waiters at the
-    /// grant, and never more than 63 times.
+    /// Other processes still get their turn, after about 100 ms.
     ///
-    /// Between processes, a release grants the lock to a waiter whose connection for notifications
-    /// is open. If that process is frozen or cut off, the lock stays held for one ttl. The waiter
-    /// is only told to ask if it has several keys, `once`, `hold_at_least` or no renewal, or if a
-    /// Redis replica must confirm the grant.
+    /// Between processes, a release can grant the lock to a waiter. If that process is frozen or
+    /// cut off, the lock stays held for one ttl.
     ///
     /// Set this to false if a frozen waiter must not get the lock, or if each caller needs its own
     /// owner token. Each waiter then asks for its lock, which takes one more round trip.
