@@ -277,7 +277,6 @@ fn mode_of(value: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns true if `value` belongs to a holder of a read lock or a semaphore.
-#[cfg(any(test, feature = "redis"))]
 pub(crate) fn is_shared(value: &[u8]) -> bool {
     mode_of(value).is_some()
 }

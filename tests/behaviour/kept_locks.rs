@@ -251,3 +251,16 @@ fn next_test_gets_lock_of_paused_test_that_has_ended_in_a_body() {
         assert!(runtime(is_next_paused).block_on(can_acquire(&locks, "job")));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn next_call_waits_for_lock_that_is_kept_beside_a_result() {
+    let locks = LockManager::in_memory();
+    let body = async {
+        drop_after(locks.lock("job").reentrant(), ms(300)).await;
+        Ok::<(), ()>(())
+    };
+    let request = locks.lock("job").fingerprint(());
+    request.run_once(LONG, body).await.unwrap().unwrap();
+    assert!(held(&locks, "job").await);
+    assert_eq!(skipping(&locks).await.unwrap(), Some(()));
+}

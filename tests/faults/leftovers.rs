@@ -107,3 +107,19 @@ async fn cancelled_acquire_of_last_permit_refuses_no_call(backend: Backend) {
             .unwrap();
     }
 }
+
+#[on_each_server]
+#[tokio::test]
+async fn acquire_that_is_cancelled_after_request_refuses_no_call(backend: Backend) {
+    let (server, proxy, manager) = behind_proxy(backend).await;
+    manager.lock("connects").run(async {}).await.unwrap();
+    proxy.set_rtt(ms(400));
+    let mut cancelled = Box::pin(manager.lock("job").ttl(LONG).acquire());
+    let mut call = Box::pin(manager.lock("job").try_acquire());
+    assert!(futures_util::poll!(cancelled.as_mut()).is_pending());
+    eventually("the grant", TIMEOUT, async || server.is_held("lock:job")).await;
+    assert!(futures_util::poll!(call.as_mut()).is_pending());
+    sleep(ms(100)).await;
+    drop(cancelled);
+    assert!(call.await.unwrap().is_some());
+}

@@ -129,7 +129,7 @@ impl<'a> FirstCall<'a> {
             id: self.id,
             claim: self.claim.clone(),
             sent,
-            earlier: self.earlier,
+            earlier: std::mem::take(&mut self.earlier),
             output,
         };
         Continue(Box::pin(AcquireCall::resume(acquirer, self.keys, options, answered)))

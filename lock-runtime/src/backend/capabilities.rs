@@ -58,7 +58,7 @@ impl Capabilities {
     }
 
     pub(crate) fn require_transactions(&self, key: &Key) -> Result<(), LockError> {
-        if self.database.is_none() {
+        if !self.has_transactions {
             let backends = "a `LockManager` connected to the transaction's PostgreSQL database";
             return Err(LockError::unsupported(
                 Some(key),

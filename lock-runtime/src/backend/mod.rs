@@ -158,6 +158,14 @@ pub(crate) trait Backend: Send + Sync + 'static {
         None
     }
 
+    /// Identifies a PostgreSQL database by its name and the start of its server, because one server
+    /// can have many addresses.
+    #[cfg(feature = "postgres")]
+    #[cfg_attr(not(feature = "__sqlx"), expect(dead_code, reason = "only sqlx's commits are seen"))]
+    fn database(&self) -> Option<(&str, std::time::SystemTime)> {
+        None
+    }
+
     /// Raises the fencing token of `step`, one part of a multi-key claim, to `fence`. A multi-key
     /// call uses the largest token of its locks, so the other locks' counters must catch up.
     /// Backends with a single token sequence keep the default.
@@ -211,8 +219,8 @@ pub(crate) struct Capabilities {
     pub(crate) records: Option<Arc<dyn RecordBackend>>,
     /// True if a lock can have several holders.
     pub(crate) has_shared_holders: bool,
-    /// The name of the database, if locks and jobs can be used in the application's transactions.
-    pub(crate) database: Option<String>,
+    /// True if locks and jobs can be used in the application's database transactions.
+    pub(crate) has_transactions: bool,
     /// True if a lease is limited to one key, because fencing tokens are not ordered across keys.
     pub(crate) has_single_keys_only: bool,
     /// The maximum number of keys in one call. `None` means no limit.

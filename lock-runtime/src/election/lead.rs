@@ -49,7 +49,8 @@ impl Election {
     /// # Cancel safety
     ///
     /// Dropping the returned future drops the future of `work`. A write of it may still be in
-    /// flight, so the lock stays held for the time that it had run, from 100 ms to 2 s.
+    /// flight, so the lock stays held for the time that it had run: at least 100 ms, and at most
+    /// 2 s or the ttl.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, LockError> {
         let Self { manager, key, options } = self;
         let mut candidate = Candidate::new(manager, key.clone(), &options)?;

@@ -88,6 +88,7 @@ pub(super) fn invalid_url(part: &str) -> String {
 pub(super) fn invalid_option(option: &str) -> String {
     match option {
         "tie" => "cannot tie the transaction".to_owned(),
+        "TiedTransaction" => "cannot use the transaction".to_owned(),
         "commit_with" | "with_result" | "enqueue" | "enqueue_all" | "PreparedJob::new" => {
             format!("invalid call to `{option}`")
         }

@@ -42,10 +42,9 @@ impl LockRequest {
     /// # }
     /// ```
     pub fn fingerprint(mut self, request: impl serde::Serialize) -> Self {
-        let hash = request.fingerprint();
-        // The size tells `()` from a value that is only null this time.
-        let is_unit = size_of_val(&request) == 0 && hash == ().fingerprint();
-        self.fingerprint = Some(if is_unit { None } else { Some(hash) });
+        // By its type, because a value such as JSON's null serializes in the same way.
+        let is_unit = std::any::type_name_of_val(&request) == "()";
+        self.fingerprint = Some((!is_unit).then(|| request.fingerprint()));
         self
     }
 
@@ -58,7 +57,8 @@ impl LockRequest {
     /// The first `Ok` is cached for `result_ttl`, counted from the end of the call.
     /// [`LockManager::forget`](crate::LockManager::forget) removes it earlier. After an `Err`, a
     /// panic, a lost lease or a crash, nothing is cached, so the next call runs its body. If a call
-    /// is already waiting, it runs its body immediately.
+    /// is already waiting, it runs its body immediately. But what `TiedTransaction::commit_with`
+    /// has stored stays cached in any case.
     ///
     /// The call waits until the result is stored. That is retried for the lock's ttl, even if the
     /// lease expires meanwhile, and never replaces another result. If it fails, a warning is

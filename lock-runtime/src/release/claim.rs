@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use crate::backend::outbox::entries::Ticket;
+use crate::backend::outbox::entries::{Entries, Ticket};
 use crate::backend::posted::InFlight;
 use crate::backend::written::Written;
 use crate::backend::{AfterRelease, BackendResult, Claim, Release, Released};
@@ -28,13 +28,13 @@ pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: &Claim, ttl: Duration) 
             drop(release_each(&leases, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, None, None).await);
         }
     };
-    drop(start_tracked(leases, claim, Begin::InOrder, release));
+    start_unused(leases, claim, release);
 }
 
 /// Keeps a cancelled acquire in the outbox until it has `ended`. It begins its cleanup only when
 /// the background thread polls it, and a later call could overtake that.
 pub(crate) fn after_cancelled(leases: &ActiveLeases, claim: &Claim, ended: impl Future<Output = ()> + Send + 'static) {
-    drop(start_tracked(leases, claim, Begin::InOrder, ended));
+    start_unused(leases, claim, ended);
 }
 
 /// Plans the second release of a lock that is kept for a stopped body.
@@ -69,13 +69,19 @@ pub(crate) fn release_kept(leases: &Arc<ActiveLeases>, keys: &Keys) {
     }
 }
 
+fn start_unused(leases: &ActiveLeases, claim: &Claim, release: impl Future<Output = ()> + Send + 'static) {
+    let tracked = Tracked::new(leases, |outbox| outbox.add_unused(claim));
+    drop(leases.start(Begin::InOrder, release.inspect(move |()| drop(tracked))));
+}
+
+#[cfg(feature = "once")]
 pub(super) fn start_tracked<T: Send + 'static>(
     leases: &ActiveLeases,
     claim: &Claim,
     begin: Begin,
     release: impl Future<Output = T> + Send + 'static,
 ) -> Task<T> {
-    let tracked = Tracked::new(leases, claim, None);
+    let tracked = Tracked::new(leases, |outbox| outbox.add(claim, None));
     leases.start(begin, release.inspect(move |_| drop(tracked)))
 }
 
@@ -88,9 +94,9 @@ pub(super) struct Tracked {
 
 impl Tracked {
     /// Returns `None` in memory, where a release ends at once.
-    pub(super) fn new(leases: &ActiveLeases, claim: &Claim, due: Option<BootInstant>) -> Option<Self> {
+    pub(super) fn new(leases: &ActiveLeases, add: impl FnOnce(&Arc<Entries>) -> Ticket) -> Option<Self> {
         (!leases.context.capabilities.is_in_process).then(|| Self {
-            _ticket: leases.outbox().add(claim, due),
+            _ticket: add(leases.outbox()),
             _delays_exit: thread_exit::begin_release(),
         })
     }

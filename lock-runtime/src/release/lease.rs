@@ -122,7 +122,7 @@ fn start_on_server(
     let has_waiters = leases.context.capabilities.is_in_process || leases.waiters.has_queue_for(&lease.claim.keys);
     let begin = if has_waiters { Begin::InOrder } else { Begin::Here };
     #[cfg(feature = "once")]
-    if let Some(task) = with_result::release(leases, lease, ending.lost, begin) {
+    if let Some(task) = with_result::release(leases, lease, ending, begin) {
         return PendingRelease::until_answered(task);
     }
     if let Some(due) = ending.kept_until {
@@ -139,7 +139,7 @@ fn start_on_server(
         begin,
         written: written.clone(),
         _first_release: lease.first_release.clone().map(CancellationToken::drop_guard),
-        _tracked: Tracked::new(leases, &lease.claim, after.free_at(now)),
+        _tracked: Tracked::new(leases, |outbox| outbox.add(&lease.claim, after.free_at(now))),
     };
     let task = if begin == Begin::Here && !keys.are_several() {
         let mut request = Release::new(after);

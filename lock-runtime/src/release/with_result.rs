@@ -4,21 +4,20 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use super::claim::{release_each, start_tracked};
+use super::claim::{keep_until, release_each, start_tracked};
 use super::releasing::ReleaseOutcome;
 use super::store_result::{Afterwards, store_result};
 use crate::background::clock::BootInstant;
 use crate::background::task::Task;
-use crate::error::LostReason;
 use crate::lease::active_leases::{ActiveLeases, Begin};
 use crate::lease::renewal::undo_late_renewal;
-use crate::lease::state::LeaseInner;
+use crate::lease::state::{Ending, LeaseInner};
 
 /// Starts a release that also caches the body's result. Returns `None` if there is no result.
 pub(super) fn release(
     leases: &Arc<ActiveLeases>,
     lease: &Arc<LeaseInner>,
-    lost: Option<LostReason>,
+    ending: Ending,
     begin: Begin,
 ) -> Option<Task<ReleaseOutcome>> {
     let result = lease.result.get()?.get()?;
@@ -44,9 +43,13 @@ pub(super) fn release(
             let after = lease.after_release();
             drop(release_each(&owned_leases, &claim, after, lease.options.ttl, begin, None, None).await);
         }
+        // Only now, because the second release must not come before the result.
+        if let Some(due) = ending.kept_until {
+            keep_until(&owned_leases, &lease.claim, due);
+        }
         drop(held);
         drop(in_flight);
-        ReleaseOutcome::after(lost)
+        ReleaseOutcome::after(ending.lost)
     }))
 }
 

@@ -128,9 +128,10 @@ impl Tie {
         let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), method, reason);
         let Some((owner, pending)) = self.pending_result() else {
             return Err(invalid(
-                "a function without `once` of its own cannot cache a result; add `once` to one of \
-                 its locks in this database. If its caller has `once`, stack both attributes on one function. If \
-                 the work is safe to repeat, commit without a result"
+                "a function without `once` on a lock in this database cannot cache a result here. If its \
+                 caller has `once`, stack both attributes on one function. Otherwise add `once` with a key that \
+                 identifies the request. If its `once` is on another server, or the work is safe to repeat, commit \
+                 without a result"
                     .to_owned(),
             ));
         };

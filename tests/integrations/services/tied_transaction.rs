@@ -427,7 +427,10 @@ async fn commit_booking(bank: &Bank) -> sqlx::Result<()> {
 #[tokio::test]
 async fn commit_of_nested_call_is_refused_until_its_caller_has_a_result() {
     let bank = Bank::open().await;
-    let builder = LockManager::builder().url(bank.server.url()).namespace("other:");
+    let proxy = Proxy::to_port(bank.server.port());
+    let builder = LockManager::builder()
+        .url(bank.server.url_at(proxy.port()))
+        .namespace("other:");
     let other_manager = builder.connect().await.unwrap();
     let helpers = || {
         [

@@ -245,12 +245,10 @@ async fn three_replicas_survive_rolling_deploy_under_load() {
         "of {} mails are lost: {lost:#?}",
         mails.len()
     );
-    let left: Vec<_> = server
-        .keys()
-        .into_iter()
-        .filter(|key| !key.contains("distributed-lock:"))
-        .collect();
-    assert!(left.is_empty(), "locks are left: {left:?}");
+    // The last leader's lock is kept for 2 s, which is far below its ttl.
+    eventually_blocking("no lock is left", Duration::from_secs(5), || {
+        server.keys().iter().all(|key| key.contains("distributed-lock:"))
+    });
 }
 
 /// Stops the load, even if the test fails.

@@ -9,7 +9,7 @@ use crate::acquire::polls::OnServer;
 use crate::acquire::queue::{LastReply, QueueName};
 use crate::acquire::time_limits::AfterFailure;
 use crate::acquire::wait_queues::Queues;
-use crate::backend::outbox::entries::Stage;
+use crate::backend::outbox::entries::Doubt;
 use crate::backend::{Away, BackendError, Claim, Refusal, WaitsFor};
 use crate::error::LockError;
 use crate::holder::StoredLock;
@@ -87,7 +87,7 @@ impl<'a> AcquireCall<'a> {
         }
         // A random token can take a system call, which must not run under the mutex.
         let new_claim = self.new_claim();
-        let is_in_doubt = own_release.is_some();
+        let is_in_doubt = own_release > Some(Doubt::Ended);
         let last_reply = |holder| LastReply::Refused {
             holder,
             timing,
@@ -112,7 +112,7 @@ impl<'a> AcquireCall<'a> {
         if timing.replied >= self.limits.deadline {
             return match own_release {
                 None => Err(self.conflict(Some(holder))),
-                Some(stage) => self.outwait_own_release(stage, holder, timing),
+                Some(doubt) => self.outwait_own_release(doubt, holder, timing),
             };
         }
         // A call that waits for no holder has time left only behind a stopped body.
@@ -146,7 +146,7 @@ impl<'a> AcquireCall<'a> {
     }
 
     /// Returns how far a release of this manager has come that may be the cause of `refusal`.
-    fn find_own_release(&mut self, refusal: &Refusal) -> Option<Stage> {
+    fn find_own_release(&mut self, refusal: &Refusal) -> Option<Doubt> {
         let leases = &self.acquirer.active_leases;
         release_kept(leases, self.keys);
         let unknown = refusal.holders.is_empty().then(|| StoredLock::unknown(None));
@@ -202,11 +202,11 @@ impl<'a> AcquireCall<'a> {
     }
 
     /// Asks again although the call's wait is over, for as long as its limits allow.
-    fn outwait_own_release(&mut self, stage: Stage, holder: StoredLock, timing: Timing) -> Result<State, LockError> {
+    fn outwait_own_release(&mut self, doubt: Doubt, holder: StoredLock, timing: Timing) -> Result<State, LockError> {
         let paused_since = |time| self.acquirer.stalls.total(time, timing.replied);
         let next = match self.limits.after_own_release(timing, self.reply_grace(), paused_since) {
             // Nobody works under the lock, so a conflict would let a `"skip"` call pass for done.
-            AfterFailure::ReturnConflict if stage == Stage::Retried || self.options.acts_on_conflict => {
+            AfterFailure::ReturnConflict if doubt == Doubt::Retried || self.options.acts_on_conflict => {
                 AfterFailure::ReturnFailure
             }
             AfterFailure::ReturnConflict => return Err(self.conflict(Some(holder))),

@@ -16,16 +16,9 @@ use crate::holder::StoredLock;
 use crate::key::{ByHash, Key, Keys, free_if_empty, hash};
 use crate::sync::Mutex;
 
+/// A collision of two keys' hashes costs one more request.
 #[derive(Default)]
-pub(crate) struct Entries(Mutex<State>);
-
-#[derive(Default)]
-struct State {
-    /// A collision of two keys costs one more request.
-    by_key: ByHash<OfKey>,
-    /// The entries are numbered from 1, in the order in which they were added.
-    last_number: u64,
-}
+pub(crate) struct Entries(Mutex<ByHash<OfKey>>);
 
 #[derive(Default)]
 struct OfKey {
@@ -37,7 +30,9 @@ struct OfKey {
 /// One claim on one key. It lasts as long as any of its [`Ticket`]s.
 #[derive(Default)]
 struct Entry {
-    number: u64,
+    /// True if no body has finished under the claim. A caller that it refuses must not take the
+    /// work for done, even if the claim was given up after that caller's request.
+    is_unused: bool,
     /// Until then, the lock is meant to stay held.
     due: Option<BootInstant>,
     sent: u32,
@@ -51,12 +46,19 @@ struct Kept {
     due: BootInstant,
 }
 
-/// How far a release has come.
+/// How far the release has come of a claim that may be the cause of a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Stage {
-    /// The server has not confirmed it yet.
-    Sent,
+pub(crate) enum Doubt {
+    /// It has ended since the request was sent.
+    Ended,
+    Unconfirmed,
     /// A request of the claim has failed, so its release is repeated.
+    Retried,
+}
+
+#[derive(Clone, Copy)]
+enum Stage {
+    Sent,
     Retried,
 }
 
@@ -69,13 +71,12 @@ pub(crate) struct Ticket {
     stage: Stage,
 }
 
-/// The entries that were added before a call's request.
-#[derive(Clone, Copy, Default)]
+/// The claims that a call's request may have overtaken. Later ones do not count, so that a busy key
+/// does not keep the call asking.
+#[derive(Default)]
 pub(crate) struct Earlier {
-    last_number: u64,
-    /// True if one of them may have been in the way of the call's last request. It may have ended
-    /// before the call reads the reply.
-    was_in_way: bool,
+    tokens: Vec<Uuid>,
+    has_been_refused: bool,
 }
 
 fn hash_of(key: &Key) -> u64 {
@@ -90,8 +91,23 @@ impl Entry {
         }
     }
 
-    fn stage(&self) -> Stage {
-        if self.retried > 0 { Stage::Retried } else { Stage::Sent }
+    /// Hurries the release if it may be the cause of a refusal, because the server is back.
+    fn doubt(&self, named: Option<Uuid>, now: BootInstant) -> Option<Doubt> {
+        if self.due > Some(now) {
+            return None;
+        }
+        // A confirmed release is repeated only in case a late acquire takes the lock again.
+        if named.is_none() && self.sent == 0 {
+            return Some(Doubt::Ended);
+        }
+        if let Some(hurried) = &self.hurried {
+            hurried.notify_waiters();
+        }
+        Some(if self.retried > 0 {
+            Doubt::Retried
+        } else {
+            Doubt::Unconfirmed
+        })
     }
 }
 
@@ -99,6 +115,11 @@ impl Entries {
     /// Adds a claim whose locks are meant to be free from `due` on, or else at once.
     pub(crate) fn add(self: &Arc<Self>, claim: &Claim, due: Option<BootInstant>) -> Ticket {
         self.add_ticket(claim, Stage::Sent, |entry| entry.due = due)
+    }
+
+    /// Adds a claim that has not become a lease.
+    pub(crate) fn add_unused(self: &Arc<Self>, claim: &Claim) -> Ticket {
+        self.add_ticket(claim, Stage::Sent, |entry| entry.is_unused = true)
     }
 
     /// Adds a claim whose release is repeated. Returns what a call notifies to hurry that.
@@ -110,15 +131,9 @@ impl Entries {
 
     fn add_ticket(self: &Arc<Self>, claim: &Claim, stage: Stage, mut change: impl FnMut(&mut Entry)) -> Ticket {
         let mut state = self.0.lock();
-        state.last_number += 1;
-        let number = state.last_number;
         for key in claim.keys.all() {
-            let entries = &mut state.by_key.entry(hash_of(key)).or_default().by_token;
-            let new = || Entry {
-                number,
-                ..Entry::default()
-            };
-            let entry = entries.entry(claim.value.token).or_insert_with(new);
+            let of_key = state.entry(hash_of(key)).or_default();
+            let entry = of_key.by_token.entry(claim.value.token).or_default();
             *entry.tickets(stage) += 1;
             change(entry);
         }
@@ -133,45 +148,51 @@ impl Entries {
     /// Call this before a request for `keys` is sent.
     pub(crate) fn earlier(&self, keys: &Keys) -> Earlier {
         let state = self.0.lock();
-        Earlier {
-            last_number: state.last_number,
-            was_in_way: keys.all().iter().any(|key| state.by_key.contains_key(&hash_of(key))),
+        let mut earlier = Earlier::default();
+        for of_key in keys.all().iter().filter_map(|key| state.get(&hash_of(key))) {
+            earlier.tokens.extend(of_key.by_token.keys());
+            earlier
+                .tokens
+                .extend(of_key.kept.as_ref().map(|kept| kept.claim.value.token));
         }
+        earlier
     }
 
     /// Returns `None` if a refusal by `holders` proves that another caller has a lock. Otherwise an
-    /// `earlier` entry or a kept lock may be the cause. Hurries the retries of such entries,
-    /// because the server is back.
+    /// `earlier` claim, an unused one or a kept lock may be the cause.
     pub(crate) fn explain(
         &self,
         keys: &Keys,
         holders: &[StoredLock],
         earlier: &mut Earlier,
         now: BootInstant,
-    ) -> Option<Stage> {
+    ) -> Option<Doubt> {
         let state = self.0.lock();
-        let mut found = None;
-        for holder in holders {
-            let key = keys.all().get(holder.key_index);
-            let Some(of_key) = key.and_then(|key| state.by_key.get(&hash_of(key))) else {
-                continue;
-            };
-            let named = holder.sole_token();
-            if of_key.kept_until(named).is_some() {
-                found = found.max(Some(Stage::Sent));
-            }
-            for entry in of_key.suspects(named) {
-                if entry.number > earlier.last_number || entry.due > Some(now) {
-                    continue;
-                }
-                found = found.max(Some(entry.stage()));
-                if let Some(hurried) = &entry.hurried {
-                    hurried.notify_waiters();
-                }
+        let of_holder = |holder: &StoredLock| {
+            let key = keys.all().get(holder.key_index).unwrap_or(keys.first());
+            (state.get(&hash_of(key)), holder.sole_token())
+        };
+        let refusing: Vec<_> = holders.iter().map(of_holder).collect();
+        for of_key in refusing.iter().filter_map(|(of_key, _)| *of_key) {
+            earlier
+                .tokens
+                .extend(of_key.kept.as_ref().map(|kept| kept.claim.value.token));
+            if !earlier.has_been_refused {
+                let unused = of_key.by_token.iter().filter(|(_, entry)| entry.is_unused);
+                earlier.tokens.extend(unused.map(|(token, _)| *token));
             }
         }
-        let has_ended = std::mem::replace(&mut earlier.was_in_way, found.is_some());
-        found.or(has_ended.then_some(Stage::Sent))
+        earlier.has_been_refused = true;
+        let mut worst = None;
+        earlier.tokens.retain(|token| {
+            let doubts = refusing
+                .iter()
+                .map(|(of_key, named)| doubt_of(*token, *of_key, *named, now));
+            let doubt = doubts.max().flatten();
+            worst = worst.max(doubt);
+            doubt != Some(Doubt::Ended)
+        });
+        worst
     }
 
     /// Records that the locks of `claim` stay held for a stopped body, and are released at `due`.
@@ -179,14 +200,17 @@ impl Entries {
         let mut state = self.0.lock();
         for mut claim in claim.parts().into_owned() {
             claim.is_contended = true;
-            let of_key = state.by_key.entry(hash_of(claim.key())).or_default();
+            let of_key = state.entry(hash_of(claim.key())).or_default();
             of_key.kept = Some(Box::new(Kept { claim, due }));
         }
     }
 
     /// Returns when the lock `key` is released, if it is kept for `holder` or an unknown one.
     pub(crate) fn kept_until(&self, key: &Key, holder: Option<Uuid>) -> Option<BootInstant> {
-        self.0.lock().by_key.get(&hash_of(key))?.kept_until(holder)
+        let state = self.0.lock();
+        let kept = state.get(&hash_of(key))?.kept.as_ref()?;
+        let may_be_holder = holder.is_none_or(|token| token == kept.claim.value.token);
+        may_be_holder.then_some(kept.due)
     }
 
     /// Turns the kept lock `key` into an entry that counts for every call, if it `is_due`. The
@@ -197,10 +221,10 @@ impl Entries {
         is_due: impl Fn(BootInstant) -> bool,
     ) -> Option<(Claim, Ticket)> {
         let mut state = self.0.lock();
-        let of_key = state.by_key.get_mut(&hash_of(key))?;
+        let of_key = state.get_mut(&hash_of(key))?;
         let claim = of_key.kept.take_if(|kept| is_due(kept.due))?.claim;
         let entry = of_key.by_token.entry(claim.value.token).or_default();
-        entry.number = 0;
+        entry.is_unused = true;
         entry.due = None;
         entry.sent += 1;
         let ticket = Ticket {
@@ -213,20 +237,21 @@ impl Entries {
     }
 }
 
-impl OfKey {
-    fn kept_until(&self, holder: Option<Uuid>) -> Option<BootInstant> {
-        let kept = self.kept.as_ref()?;
-        let may_be_holder = holder.is_none_or(|token| token == kept.claim.value.token);
-        may_be_holder.then_some(kept.due)
+/// Returns whether the claim with this `token` may be the cause of a key's refusal. If the server
+/// has `named` no sole holder, any claim may be.
+fn doubt_of(token: Uuid, of_key: Option<&OfKey>, named: Option<Uuid>, now: BootInstant) -> Option<Doubt> {
+    if named.is_some_and(|holder| holder != token) {
+        return None;
     }
-
-    /// Returns the entry of the only holder. If the server has `named` none, it may be any whose
-    /// release is not confirmed.
-    fn suspects(&self, named: Option<Uuid>) -> Vec<&Entry> {
-        match named {
-            Some(token) => self.by_token.get(&token).into_iter().collect(),
-            None => self.by_token.values().filter(|entry| entry.sent > 0).collect(),
-        }
+    let Some(of_key) = of_key else {
+        return Some(Doubt::Ended);
+    };
+    if of_key.kept.as_ref().is_some_and(|kept| kept.claim.value.token == token) {
+        return Some(Doubt::Unconfirmed);
+    }
+    match of_key.by_token.get(&token) {
+        Some(entry) => entry.doubt(named, now),
+        None => Some(Doubt::Ended),
     }
 }
 
@@ -234,7 +259,7 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let mut state = self.entries.0.lock();
         for key in self.keys.all() {
-            let Slot::Occupied(mut of_key) = state.by_key.entry(hash_of(key)) else {
+            let Slot::Occupied(mut of_key) = state.entry(hash_of(key)) else {
                 continue;
             };
             let OfKey { by_token, kept } = of_key.get_mut();
@@ -249,7 +274,7 @@ impl Drop for Ticket {
                 of_key.remove();
             }
         }
-        free_if_empty(&mut state.by_key);
+        free_if_empty(&mut state);
     }
 }
 

@@ -188,7 +188,7 @@ impl Outbox {
         let Some(runtime) = self.0.runtime.get() else {
             return;
         };
-        let ticket = target.claim.as_ref().map(|claim| self.0.entries.add(claim, None));
+        let ticket = target.claim.as_ref().map(|claim| self.0.entries.add_unused(claim));
         let outbox = self.clone();
         let background = Arc::clone(&runtime);
         let repeat = move |next, resend_for| {

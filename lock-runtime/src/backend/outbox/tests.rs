@@ -207,7 +207,7 @@ async fn hurry_retries_the_releases_of_one_claim() {
     let holders = [StoredLock::new(value.text(), None)];
     let entries = retries.entries();
     let stage = entries.explain(&keys, &holders, &mut entries.earlier(&keys), runtime.clock.now());
-    assert_eq!(stage, Some(entries::Stage::Retried));
+    assert_eq!(stage, Some(entries::Doubt::Retried));
     finish(&retries).await;
     assert_eq!(releases.map(|sent| times(&sent)[5]), [800, 800, 1_550]);
 }

@@ -58,8 +58,9 @@ impl Primary {
 type Answer = (usize, BackendResult<Connection>);
 
 impl Hosts {
-    pub(super) fn database(&self) -> &str {
-        self.endpoints.first().map_or("", Endpoint::database)
+    /// Returns the database's name and the start of its server, once a login has succeeded.
+    pub(super) fn database(&self) -> Option<(&str, SystemTime)> {
+        Some((self.endpoints.first()?.database(), self.primary.lock().start?))
     }
 
     pub(super) fn new(endpoints: Vec<Endpoint>, resolver: &Resolver) -> Self {

@@ -293,10 +293,10 @@ impl Backend for PostgresBackend {
             jobs: Some(Arc::new(jobs::PostgresJobBackend::new(&self.database, namespace))),
             results: Some(Arc::clone(&self) as _),
             outbox: self.database.outbox.clone(),
-            database: Some(self.database.connector.hosts.database().to_owned()),
             records: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
+            has_transactions: true,
             has_single_keys_only: false,
             max_keys: Some(MAX_KEYS),
             has_wait_queues: true,
@@ -328,6 +328,10 @@ impl Backend for PostgresBackend {
             let reply = self.send_acquire(claim, request, timeout, &mut guard.in_flight).await;
             guard.finish(reply)
         })
+    }
+
+    fn database(&self) -> Option<(&str, std::time::SystemTime)> {
+        self.database.connector.hosts.database()
     }
 
     fn steps(&self, claim: &Claim) -> Vec<Claim> {

@@ -376,9 +376,12 @@ impl LeaseInner {
             self.record_end_of_work(state, ended);
             state.lifecycle.apply(Event::Release);
             let lost = state.lifecycle.recorded_phase().loss().map(|loss| loss.reason);
-            // A lease with several keys may still have the others.
-            let is_gone =
-                matches!(lost, Some(LostReason::Missing | LostReason::Taken)) && !self.claim.keys.are_several();
+            let is_gone = match lost {
+                Some(LostReason::Expired) => true,
+                // A lease with several keys may still have the others.
+                Some(LostReason::Missing | LostReason::Taken) => !self.claim.keys.are_several(),
+                Some(LostReason::MaxHold | LostReason::Shutdown) | None => false,
+            };
             if is_gone || state.kept_until <= self.end_of_hold_at_least().max(Some(ended)) {
                 state.kept_until = None;
             }

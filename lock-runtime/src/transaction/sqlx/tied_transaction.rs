@@ -290,11 +290,9 @@ impl TiedTransaction {
 
     /// Returns true if `lease` has `once` in this transaction's database, and no result yet.
     fn lacks_result(&self, lease: &Lease) -> bool {
-        let context = &lease.inner().context;
-        let is_in_same_database = self.tie.leases().any(|tied| {
-            let tied = &tied.inner().context;
-            tied.server == context.server && tied.capabilities.database == context.capabilities.database
-        });
+        let database = lease.inner().context.backend.database();
+        let mut tied = self.tie.leases();
+        let is_in_same_database = tied.any(|tied| tied.inner().context.backend.database() == database);
         let pending = lease.inner().result.get();
         is_in_same_database && pending.is_some_and(|pending| !pending.may_be_committed())
     }
@@ -499,9 +497,9 @@ fn explain_refusal(error: Error) -> Error {
             ours(LockError::unavailable(format!("{}{SCHEMA_ADVICE}", refusal.message())))
         }
         Some(refusal) if refusal.code().as_deref() == Some(NO_NUMBER) && refusal.message().contains("not tied") => {
-            let reason = "a statement such as `ROLLBACK` or `COMMIT` has ended this transaction; end it only with its \
-                methods, and use a savepoint to undo a part";
-            ours(LockError::invalid_option(None, "tie", reason))
+            let reason = "a statement such as `ROLLBACK` or `COMMIT` has ended this transaction, and what a `COMMIT` \
+                has written stays; end it only with its methods, and use a savepoint to undo a part";
+            ours(LockError::invalid_option(None, "TiedTransaction", reason))
         }
         _ => error,
     }

@@ -22,12 +22,12 @@ fn keys() -> Keys {
 }
 
 /// Returns the explanation of each of two refusals in a row.
-fn explain_twice(entries: &Entries, mut earlier: Earlier, holder: StoredLock) -> [Option<Stage>; 2] {
+fn explain_twice(entries: &Entries, mut earlier: Earlier, holder: StoredLock) -> [Option<Doubt>; 2] {
     let holders = [holder];
     [(); 2].map(|()| entries.explain(&keys(), &holders, &mut earlier, NOW))
 }
 
-fn explains(entries: &Entries, holder: StoredLock) -> Option<Stage> {
+fn explains(entries: &Entries, holder: StoredLock) -> Option<Doubt> {
     explain_twice(entries, entries.earlier(&keys()), holder)[1]
 }
 
@@ -36,11 +36,11 @@ fn entry_explains_refusal_that_names_it_or_no_sole_holder() {
     let entries = Arc::<Entries>::default();
     let _ticket = entries.add(&claim("own"), None);
     for (holder, expected) in [
-        (exclusive("own"), Some(Stage::Sent)),
+        (exclusive("own"), Some(Doubt::Unconfirmed)),
         (exclusive("other"), None),
         (StoredLock::new("another library's value", None), None),
-        (StoredLock::unknown(None), Some(Stage::Sent)),
-        (held_by("other", LockMode::Permits(2)), Some(Stage::Sent)),
+        (StoredLock::unknown(None), Some(Doubt::Unconfirmed)),
+        (held_by("other", LockMode::Permits(2)), Some(Doubt::Unconfirmed)),
     ] {
         assert_eq!(explains(&entries, holder.clone()), expected, "{holder:?}");
     }
@@ -50,7 +50,7 @@ fn entry_explains_refusal_that_names_it_or_no_sole_holder() {
 fn confirmed_release_that_is_repeated_explains_only_its_own_name() {
     let entries = Arc::<Entries>::default();
     let _ticket = entries.add_retried(&claim("own"));
-    assert_eq!(explains(&entries, exclusive("own")), Some(Stage::Retried));
+    assert_eq!(explains(&entries, exclusive("own")), Some(Doubt::Retried));
     assert_eq!(explains(&entries, held_by("other", LockMode::Shared)), None);
 }
 
@@ -62,25 +62,34 @@ fn entry_that_has_ended_since_the_request_explains_one_refusal() {
     drop(ticket);
     assert_eq!(
         explain_twice(&entries, earlier, exclusive("own")),
-        [Some(Stage::Sent), None]
+        [Some(Doubt::Ended), None]
     );
-    assert!(entries.0.lock().by_key.is_empty());
+    assert!(entries.0.lock().is_empty());
 }
 
 #[test]
-fn entry_counts_from_its_first_ticket() {
+fn ended_entry_does_not_explain_refusal_that_names_another_holder() {
     let entries = Arc::<Entries>::default();
-    let first = entries.add(&claim("old"), None);
+    let ticket = entries.add(&claim("own"), None);
     let earlier = entries.earlier(&keys());
-    let _tickets = ["old", "new"].map(|token| entries.add(&claim(token), None));
-    drop(first);
-    assert_eq!(explain_twice(&entries, earlier, exclusive("old"))[1], Some(Stage::Sent));
-    assert_eq!(explain_twice(&entries, earlier, exclusive("new"))[1], None);
+    drop(ticket);
+    assert_eq!(explain_twice(&entries, earlier, exclusive("other")), [None, None]);
+}
+
+#[test]
+fn later_entry_counts_only_if_it_is_unused_and_before_the_first_refusal() {
+    let entries = Arc::<Entries>::default();
+    let mut earlier = entries.earlier(&keys());
+    let mut explain = |token| entries.explain(&keys(), &[exclusive(token)], &mut earlier, NOW);
+    let _tickets = [entries.add(&claim("done"), None), entries.add_unused(&claim("unused"))];
+    assert_eq!([explain("done"), explain("unused")], [None, Some(Doubt::Unconfirmed)]);
+    let _ticket = entries.add_unused(&claim("last"));
+    assert_eq!(explain("last"), None);
 }
 
 #[test]
 fn lock_that_is_meant_to_stay_held_is_a_conflict_until_it_is_due() {
-    for (due, expected) in [(LATER, None), (NOW, Some(Stage::Sent))] {
+    for (due, expected) in [(LATER, None), (NOW, Some(Doubt::Unconfirmed))] {
         let entries = Arc::<Entries>::default();
         let _ticket = entries.add(&claim("own"), Some(due));
         assert_eq!(explains(&entries, exclusive("own")), expected);
@@ -90,14 +99,13 @@ fn lock_that_is_meant_to_stay_held_is_a_conflict_until_it_is_due() {
 #[test]
 fn kept_lock_counts_for_earlier_calls_until_its_second_release_has_ended() {
     let entries = Arc::<Entries>::default();
-    let earlier = entries.earlier(&keys());
     entries.keep(&claim("own"), LATER);
-    let explained = |token| explain_twice(&entries, earlier, exclusive(token))[0];
-    assert_eq!([explained("own"), explained("other")], [Some(Stage::Sent), None]);
+    let explained = |token| explain_twice(&entries, Earlier::default(), exclusive(token))[0];
+    assert_eq!([explained("own"), explained("other")], [Some(Doubt::Unconfirmed), None]);
     assert!(entries.end_keeping(keys().first(), |due| due <= NOW).is_none());
     let second = entries.end_keeping(keys().first(), |due| due <= LATER).unwrap();
-    assert_eq!(explained("own"), Some(Stage::Sent));
+    assert_eq!(explained("own"), Some(Doubt::Unconfirmed));
     drop(second);
     assert_eq!(explained("own"), None);
-    assert!(entries.0.lock().by_key.is_empty());
+    assert!(entries.0.lock().is_empty());
 }

@@ -1,5 +1,5 @@
--- Ends a poll if a key of the queue was evicted or deleted, because it could then run a group's jobs
--- out of order. The keys' sizes depend on each other, so that shows without a scan.
+-- Ends a poll if a key of the queue was evicted or deleted, because it could then run a group's
+-- jobs out of order. The keys' sizes depend on each other, so that shows without a scan.
 
 -- Returns the key's size, or false if the permission is missing or the key has another type.
 local function size(command, key)
