@@ -451,7 +451,7 @@ async fn commit_of_nested_call_is_refused_until_its_caller_has_a_result() {
         for helper in helpers() {
             helper.run(commit_booking(&bank)).await.unwrap()?;
         }
-        sqlx::Result::Ok(())
+        Ok::<_, sqlx::Error>(())
     };
     let request = bank.locks.lock("a").fingerprint(());
     request.run_once(HOUR, Box::pin(body)).await.unwrap().unwrap();
@@ -466,7 +466,7 @@ async fn transaction_that_sql_has_ended_stores_no_result_and_no_job() {
             let mut tx = booked(&bank.pool).await;
             tx.execute(statement).await?;
             let enqueued = tx.enqueue(send_mail("a")).await.map(drop);
-            sqlx::Result::Ok((enqueued, tx.commit_with(statement.to_owned()).await))
+            Ok::<_, sqlx::Error>((enqueued, tx.commit_with(statement.to_owned()).await))
         };
         let mut outcomes = None;
         let body = async {
