@@ -188,7 +188,7 @@ async fn hang_up_after_repeats(locks: &LockManager, count: usize) {
     let mut first = Box::pin(locks.lock("job").run(gate.pass()));
     poll_until(first.as_mut(), async {
         gate.entered().await;
-        sleep(ms(600)).await;
+        sleep(ms(1_500)).await;
     })
     .await;
     let mut repeats = Box::pin(futures_util::future::try_join_all((0..count).map(|_| repeat(locks))));
