@@ -12,7 +12,6 @@ use crate::backend::written::Written;
 use crate::backend::{AfterRelease, BackendResult, Claim, Release, Released};
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
-use crate::background::task::Task;
 use crate::background::thread_exit::{self, ReleaseInProgress};
 use crate::key::Keys;
 use crate::lease::active_leases::{ActiveLeases, Begin};
@@ -72,17 +71,6 @@ pub(crate) fn release_kept(leases: &Arc<ActiveLeases>, keys: &Keys) {
 fn start_unused(leases: &ActiveLeases, claim: &Claim, release: impl Future<Output = ()> + Send + 'static) {
     let tracked = Tracked::new(leases, |outbox| outbox.add_unused(claim));
     drop(leases.start(Begin::InOrder, release.inspect(move |()| drop(tracked))));
-}
-
-#[cfg(feature = "once")]
-pub(super) fn start_tracked<T: Send + 'static>(
-    leases: &ActiveLeases,
-    claim: &Claim,
-    begin: Begin,
-    release: impl Future<Output = T> + Send + 'static,
-) -> Task<T> {
-    let tracked = Tracked::new(leases, |outbox| outbox.add(claim, None));
-    leases.start(begin, release.inspect(move |_| drop(tracked)))
 }
 
 /// Keeps a release in the outbox until this is dropped. Its thread waits for it at exit, because

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
-use super::claim::{keep_until, release_each, start_tracked};
+use super::claim::{Tracked, keep_until, release_each};
 use super::releasing::ReleaseOutcome;
 use super::store_result::{Afterwards, store_result};
+use crate::backend::Claim;
 use crate::background::clock::BootInstant;
 use crate::background::task::Task;
 use crate::lease::active_leases::{ActiveLeases, Begin};
@@ -51,6 +53,16 @@ pub(super) fn release(
         drop(in_flight);
         ReleaseOutcome::after(ending.lost)
     }))
+}
+
+fn start_tracked<T: Send + 'static>(
+    leases: &ActiveLeases,
+    claim: &Claim,
+    begin: Begin,
+    release: impl Future<Output = T> + Send + 'static,
+) -> Task<T> {
+    let tracked = Tracked::new(leases, |outbox| outbox.add(claim, None));
+    leases.start(begin, release.inspect(move |_| drop(tracked)))
 }
 
 /// Keeps a released lease renewed until it is dropped.

@@ -417,7 +417,7 @@ impl LockRequest {
     }
 
     /// Acquires the lock if it is free. Returns `None` if it is held. It waits only for a lock that
-    /// this manager keeps after a [dropped body](Self::run), for at most 2 s.
+    /// this manager keeps after a [stopped body](Self::run).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
