@@ -16,7 +16,7 @@ use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;
 use crate::lease::active_leases::ActiveLeases;
-use crate::release::claim::give_up;
+use crate::release::claim::roll_back;
 
 /// A release that takes longer than this may have been sent twice, so a duplicate may still be in
 /// flight. The threshold is raised for a slow server.
@@ -80,7 +80,7 @@ impl Taken<'_> {
 impl Drop for Taken<'_> {
     fn drop(&mut self) {
         for step in self.steps.drain(..) {
-            give_up(self.leases, &step, self.ttl);
+            roll_back(self.leases, &step, self.ttl);
         }
     }
 }
@@ -304,7 +304,7 @@ async fn collect_round(
     }
     let given_up: Vec<_> = replies.extract_if(.., |reply| is_granted(reply)).collect();
     for (step, _) in &given_up {
-        give_up(leases, step, ttl);
+        roll_back(leases, step, ttl);
     }
     replies.extend(round.collect::<Vec<_>>().await);
     let reason = "the call locks several keys, and the server for one of them replied too slowly; check the load on \

@@ -20,20 +20,27 @@ use crate::lease::state::LONGEST_KEPT;
 /// Releases the locks and queue positions of a claim that has no lease. A failure is retried for
 /// `ttl`.
 pub(crate) fn give_up(leases: &Arc<ActiveLeases>, claim: &Claim, ttl: Duration) {
-    let release = {
-        let leases = Arc::clone(leases);
-        let claim = claim.clone();
-        async move {
-            drop(release_each(&leases, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, None, None).await);
-        }
-    };
-    start_unused(leases, claim, release);
+    start(leases, |outbox| outbox.add_unused(claim), free(leases, claim, ttl));
+}
+
+/// Like [`give_up`], for the keys that a request has got before another refused it. Its own call
+/// must not take them for the cause of that refusal.
+pub(crate) fn roll_back(leases: &Arc<ActiveLeases>, step: &Claim, ttl: Duration) {
+    start(leases, |outbox| outbox.add(step, None), free(leases, step, ttl));
+}
+
+fn free(leases: &Arc<ActiveLeases>, claim: &Claim, ttl: Duration) -> impl Future<Output = ()> + use<> {
+    let leases = Arc::clone(leases);
+    let claim = claim.clone();
+    async move {
+        drop(release_each(&leases, &claim, AfterRelease::Nothing, ttl, Begin::InOrder, None, None).await);
+    }
 }
 
 /// Keeps a cancelled acquire in the outbox until it has `ended`. It begins its cleanup only when
 /// the background thread polls it, and a later call could overtake that.
 pub(crate) fn after_cancelled(leases: &ActiveLeases, claim: &Claim, ended: impl Future<Output = ()> + Send + 'static) {
-    start_unused(leases, claim, ended);
+    start(leases, |outbox| outbox.add_unused(claim), ended);
 }
 
 /// Plans the second release of a lock that is kept for a stopped body.
@@ -68,8 +75,12 @@ pub(crate) fn release_kept(leases: &Arc<ActiveLeases>, keys: &Keys) {
     }
 }
 
-fn start_unused(leases: &ActiveLeases, claim: &Claim, release: impl Future<Output = ()> + Send + 'static) {
-    let tracked = Tracked::new(leases, |outbox| outbox.add_unused(claim));
+fn start(
+    leases: &ActiveLeases,
+    add: impl FnOnce(&Arc<Entries>) -> Ticket,
+    release: impl Future<Output = ()> + Send + 'static,
+) {
+    let tracked = Tracked::new(leases, add);
     drop(leases.start(Begin::InOrder, release.inspect(move |()| drop(tracked))));
 }
 

@@ -16,9 +16,19 @@ use crate::holder::StoredLock;
 use crate::key::{ByHash, Key, Keys, free_if_empty, hash};
 use crate::sync::Mutex;
 
+#[derive(Default)]
+pub(crate) struct Entries(Mutex<State>);
+
 /// A collision of two keys' hashes costs one more request.
 #[derive(Default)]
-pub(crate) struct Entries(Mutex<ByHash<OfKey>>);
+struct State {
+    by_key: ByHash<OfKey>,
+    /// Counts the unused claims by their keys' hashes, because one can come and go between a
+    /// call's request and its look at the reply. On PostgreSQL, both replies may be one message.
+    unused_counts: [u32; UNUSED_COUNTS],
+}
+
+const UNUSED_COUNTS: usize = 32;
 
 #[derive(Default)]
 struct OfKey {
@@ -76,11 +86,23 @@ pub(crate) struct Ticket {
 #[derive(Default)]
 pub(crate) struct Earlier {
     tokens: Vec<Uuid>,
-    has_been_refused: bool,
+    /// [`State::unused_count`] at the request. `None` after the first refusal.
+    unused_count: Option<u32>,
 }
 
 fn hash_of(key: &Key) -> u64 {
     hash(key.name())
+}
+
+fn count_index(key: &Key) -> usize {
+    (hash_of(key) % UNUSED_COUNTS as u64) as usize
+}
+
+impl State {
+    fn unused_count(&self, keys: &Keys) -> u32 {
+        let counts = keys.all().iter().map(|key| self.unused_counts[count_index(key)]);
+        counts.fold(0, u32::wrapping_add)
+    }
 }
 
 impl Entry {
@@ -119,7 +141,13 @@ impl Entries {
 
     /// Adds a claim that has not become a lease.
     pub(crate) fn add_unused(self: &Arc<Self>, claim: &Claim) -> Ticket {
-        self.add_ticket(claim, Stage::Sent, |entry| entry.is_unused = true)
+        let ticket = self.add_ticket(claim, Stage::Sent, |entry| entry.is_unused = true);
+        let mut state = self.0.lock();
+        for key in claim.keys.all() {
+            let count = &mut state.unused_counts[count_index(key)];
+            *count = count.wrapping_add(1);
+        }
+        ticket
     }
 
     /// Adds a claim whose release is repeated. Returns what a call notifies to hurry that.
@@ -132,7 +160,7 @@ impl Entries {
     fn add_ticket(self: &Arc<Self>, claim: &Claim, stage: Stage, mut change: impl FnMut(&mut Entry)) -> Ticket {
         let mut state = self.0.lock();
         for key in claim.keys.all() {
-            let of_key = state.entry(hash_of(key)).or_default();
+            let of_key = state.by_key.entry(hash_of(key)).or_default();
             let entry = of_key.by_token.entry(claim.value.token).or_default();
             *entry.tickets(stage) += 1;
             change(entry);
@@ -148,8 +176,11 @@ impl Entries {
     /// Call this before a request for `keys` is sent.
     pub(crate) fn earlier(&self, keys: &Keys) -> Earlier {
         let state = self.0.lock();
-        let mut earlier = Earlier::default();
-        for of_key in keys.all().iter().filter_map(|key| state.get(&hash_of(key))) {
+        let mut earlier = Earlier {
+            tokens: Vec::new(),
+            unused_count: Some(state.unused_count(keys)),
+        };
+        for of_key in keys.all().iter().filter_map(|key| state.by_key.get(&hash_of(key))) {
             earlier.tokens.extend(of_key.by_token.keys());
             earlier
                 .tokens
@@ -170,20 +201,21 @@ impl Entries {
         let state = self.0.lock();
         let of_holder = |holder: &StoredLock| {
             let key = keys.all().get(holder.key_index).unwrap_or(keys.first());
-            (state.get(&hash_of(key)), holder.sole_token())
+            (state.by_key.get(&hash_of(key)), holder.sole_token())
         };
         let refusing: Vec<_> = holders.iter().map(of_holder).collect();
+        let unused_before = earlier.unused_count.take();
         for of_key in refusing.iter().filter_map(|(of_key, _)| *of_key) {
             earlier
                 .tokens
                 .extend(of_key.kept.as_ref().map(|kept| kept.claim.value.token));
-            if !earlier.has_been_refused {
+            if unused_before.is_some() {
                 let unused = of_key.by_token.iter().filter(|(_, entry)| entry.is_unused);
                 earlier.tokens.extend(unused.map(|(token, _)| *token));
             }
         }
-        earlier.has_been_refused = true;
-        let mut worst = None;
+        let has_new_unused = unused_before.is_some_and(|before| before != state.unused_count(keys));
+        let mut worst = has_new_unused.then_some(Doubt::Ended);
         earlier.tokens.retain(|token| {
             let doubts = refusing
                 .iter()
@@ -200,7 +232,7 @@ impl Entries {
         let mut state = self.0.lock();
         for mut claim in claim.parts().into_owned() {
             claim.is_contended = true;
-            let of_key = state.entry(hash_of(claim.key())).or_default();
+            let of_key = state.by_key.entry(hash_of(claim.key())).or_default();
             of_key.kept = Some(Box::new(Kept { claim, due }));
         }
     }
@@ -208,7 +240,7 @@ impl Entries {
     /// Returns when the lock `key` is released, if it is kept for `holder` or an unknown one.
     pub(crate) fn kept_until(&self, key: &Key, holder: Option<Uuid>) -> Option<BootInstant> {
         let state = self.0.lock();
-        let kept = state.get(&hash_of(key))?.kept.as_ref()?;
+        let kept = state.by_key.get(&hash_of(key))?.kept.as_ref()?;
         let may_be_holder = holder.is_none_or(|token| token == kept.claim.value.token);
         may_be_holder.then_some(kept.due)
     }
@@ -221,7 +253,7 @@ impl Entries {
         is_due: impl Fn(BootInstant) -> bool,
     ) -> Option<(Claim, Ticket)> {
         let mut state = self.0.lock();
-        let of_key = state.get_mut(&hash_of(key))?;
+        let of_key = state.by_key.get_mut(&hash_of(key))?;
         let claim = of_key.kept.take_if(|kept| is_due(kept.due))?.claim;
         let entry = of_key.by_token.entry(claim.value.token).or_default();
         entry.is_unused = true;
@@ -259,7 +291,7 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let mut state = self.entries.0.lock();
         for key in self.keys.all() {
-            let Slot::Occupied(mut of_key) = state.entry(hash_of(key)) else {
+            let Slot::Occupied(mut of_key) = state.by_key.entry(hash_of(key)) else {
                 continue;
             };
             let OfKey { by_token, kept } = of_key.get_mut();
@@ -274,7 +306,7 @@ impl Drop for Ticket {
                 of_key.remove();
             }
         }
-        free_if_empty(&mut state);
+        free_if_empty(&mut state.by_key);
     }
 }
 

@@ -64,7 +64,7 @@ fn entry_that_has_ended_since_the_request_explains_one_refusal() {
         explain_twice(&entries, earlier, exclusive("own")),
         [Some(Doubt::Ended), None]
     );
-    assert!(entries.0.lock().is_empty());
+    assert!(entries.0.lock().by_key.is_empty());
 }
 
 #[test]
@@ -82,9 +82,27 @@ fn later_entry_counts_only_if_it_is_unused_and_before_the_first_refusal() {
     let mut earlier = entries.earlier(&keys());
     let mut explain = |token| entries.explain(&keys(), &[exclusive(token)], &mut earlier, NOW);
     let _tickets = [entries.add(&claim("done"), None), entries.add_unused(&claim("unused"))];
-    assert_eq!([explain("done"), explain("unused")], [None, Some(Doubt::Unconfirmed)]);
+    assert_eq!(
+        [explain("done"), explain("unused")],
+        [Some(Doubt::Ended), Some(Doubt::Unconfirmed)]
+    );
     let _ticket = entries.add_unused(&claim("last"));
     assert_eq!(explain("last"), None);
+}
+
+#[test]
+fn unused_claim_that_came_and_went_since_the_request_explains_one_refusal() {
+    for (is_unused, expected) in [(true, Some(Doubt::Ended)), (false, None)] {
+        let entries = Arc::<Entries>::default();
+        let earlier = entries.earlier(&keys());
+        let own = claim("own");
+        drop(if is_unused {
+            entries.add_unused(&own)
+        } else {
+            entries.add(&own, None)
+        });
+        assert_eq!(explain_twice(&entries, earlier, exclusive("own")), [expected, None]);
+    }
 }
 
 #[test]
@@ -100,12 +118,12 @@ fn lock_that_is_meant_to_stay_held_is_a_conflict_until_it_is_due() {
 fn kept_lock_counts_for_earlier_calls_until_its_second_release_has_ended() {
     let entries = Arc::<Entries>::default();
     entries.keep(&claim("own"), LATER);
-    let explained = |token| explain_twice(&entries, Earlier::default(), exclusive(token))[0];
+    let explained = |token| explain_twice(&entries, entries.earlier(&keys()), exclusive(token))[0];
     assert_eq!([explained("own"), explained("other")], [Some(Doubt::Unconfirmed), None]);
     assert!(entries.end_keeping(keys().first(), |due| due <= NOW).is_none());
     let second = entries.end_keeping(keys().first(), |due| due <= LATER).unwrap();
     assert_eq!(explained("own"), Some(Doubt::Unconfirmed));
     drop(second);
     assert_eq!(explained("own"), None);
-    assert!(entries.0.lock().is_empty());
+    assert!(entries.0.lock().by_key.is_empty());
 }
