@@ -90,6 +90,16 @@ pub(crate) fn surrounding() -> Vec<Lease> {
     })
 }
 
+/// Like [`surrounding`], with the calls that a shield has outlived.
+#[cfg(feature = "__sqlx")]
+pub(crate) fn callers() -> Vec<Lease> {
+    let mut leases = surrounding();
+    if let Some(shield) = super::ambient::shield() {
+        leases.extend(shield.callers().cloned());
+    }
+    leases
+}
+
 /// Returns what a call from here counts as, for the shutdown of the manager with this `context`.
 pub(crate) fn caller(context: &Arc<ManagerContext>) -> Caller {
     if Ambient::read(|ambient| ambient.is_compensating) {

@@ -17,6 +17,7 @@ use tracing::{Dispatch, Instrument, Span, dispatcher, warn};
 
 use crate::duration::millis;
 use crate::hold::ambient::{self, Ambient, Captured};
+use crate::hold::nesting;
 use crate::lease::shield_scope::Scope;
 
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
@@ -133,7 +134,9 @@ impl<F: Future + Send + 'static> Future for Shield<F> {
         let Some(mut future) = this.future.take() else {
             return Poll::Pending;
         };
-        let scope = this.scope.get_or_insert_with(|| Scope::new(ambient::shield()));
+        let scope = this
+            .scope
+            .get_or_insert_with(|| Scope::new(ambient::shield(), nesting::surrounding()));
         let output = inside(scope).enter(|| future.as_mut().poll(context));
         if output.is_pending() {
             this.future = Some(future);

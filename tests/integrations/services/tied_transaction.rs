@@ -498,6 +498,46 @@ async fn transaction_that_sql_has_ended_stores_no_result_and_no_job() {
 }
 
 #[tokio::test]
+async fn work_that_sql_has_committed_is_not_repeated() {
+    let bank = Bank::open().await;
+    for statement in ["COMMIT", "COMMIT AND CHAIN", "COMMIT; BEGIN"] {
+        let pay = async || {
+            let body = async {
+                let mut tx = booked(&bank.pool).await;
+                tx.execute(statement).await?;
+                tx.commit_with(7).await
+            };
+            let request = bank.locks.lock(statement).fingerprint(());
+            request.run_once(HOUR, body).await.unwrap()
+        };
+        let first = pay().await;
+        if statement == "COMMIT" {
+            assert_says(source(&first), "a `COMMIT` statement has ended this transaction");
+        }
+        assert_eq!(pay().await.unwrap(), 7);
+    }
+    assert_eq!(bank.receipts(), "1 2 3");
+}
+
+#[tokio::test]
+async fn commit_is_refused_in_shield_that_has_outlived_its_caller() {
+    let bank = std::sync::Arc::new(Bank::open().await);
+    let gate = lock_tests::common::Gate::default();
+    let (report, outcome) = tokio::sync::oneshot::channel();
+    let (own_bank, own_gate) = (bank.clone(), gate.clone());
+    let helper = bank.locks.lock("nested").run(async move {
+        own_gate.pass().await;
+        report.send(commit_booking(&own_bank).await).unwrap();
+    });
+    let request = bank.locks.lock("a").fingerprint(());
+    let payment = request.run_once(HOUR, lock_runtime::shield(Box::pin(helper)));
+    poll_until(payment, gate.entered()).await;
+    gate.open();
+    assert_says(source(&outcome.await.unwrap()), "stack both attributes");
+    assert_eq!(bank.receipts(), "");
+}
+
+#[tokio::test]
 async fn commit_is_accepted_where_no_result_of_its_database_is_missing() {
     #[lock_runtime::distributed_lock(key = "payment", once = "1h", manager = elsewhere)]
     #[lock_runtime::distributed_lock(key = "account", manager = bank.locks)]

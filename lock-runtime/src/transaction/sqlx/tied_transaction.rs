@@ -11,10 +11,12 @@ use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::Instrument;
+use uuid::Uuid;
 
 use super::sqlx::{Connection, Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction, query};
 use crate::backend::BoxFuture;
 use crate::backend::postgres::SCHEMA_ADVICE;
+use crate::background::random::random_id;
 use crate::error::LockError;
 use crate::hold::commits::CommitOwners;
 use crate::hold::nesting;
@@ -27,10 +29,12 @@ use crate::transaction::tie::Tie;
 const NO_SCHEMA: [&str; 2] = ["3F000", "42883"];
 const NO_TABLE: &str = "42P01";
 const NO_NUMBER: &str = "22P02";
+const NO_TRANSACTION: &str = "25P01";
 
-/// An expression that fails unless the session is still in its tied transaction. A statement such
-/// as `ROLLBACK` ends that without sqlx knowing, and resets the tie's setting.
-const STILL_TIED: &str = "coalesce(nullif(current_setting('distributed_lock.ties', true), ''), 'not tied')::int";
+/// The tie gives this setting a value of its own, for the session. A statement can end the
+/// transaction without sqlx knowing: `COMMIT` keeps that value, and `ROLLBACK` undoes it.
+const MARK: &str = "distributed_lock.transaction";
+const ROLLED_BACK: &str = "rolled back";
 
 /// An sqlx transaction that commits only if no other holder has taken over the lock, however long
 /// this process is paused. The locks must be in the same database as your data: see
@@ -83,6 +87,8 @@ pub struct TiedTransaction {
     owners: CommitOwners,
     /// The leases of those calls, and of all calls around them.
     surrounding: Vec<Lease>,
+    /// The value of [`MARK`].
+    mark: Uuid,
 }
 
 impl TiedTransaction {
@@ -112,13 +118,14 @@ impl TiedTransaction {
     pub async fn begin(pool: &PgPool) -> Result<Self, Error> {
         let tie = Tie::current().map_err(ours)?;
         let owners = CommitOwners::here();
-        let surrounding = nesting::surrounding();
+        let surrounding = nesting::callers();
+        let mark = random_id();
         let connection = pool.acquire().await?;
         // Send the tie before `BEGIN`. Statements in one message share an implicit transaction,
         // which `BEGIN` then keeps open. If the tie fails, no aborted transaction is left for sqlx
         // 0.8 to return to the pool. And after `BEGIN; CALL`, Pgpool-II 4.3.5 would send the
         // transaction's reads to a standby.
-        let sql = QueryBuilder::<Postgres>::new(tie_statements(&tie) + "; BEGIN").into_sql();
+        let sql = QueryBuilder::<Postgres>::new(tie_statements(&tie, mark) + "; BEGIN").into_sql();
         // Unlike `Pool::begin_with`, only this step survives a cancellation, so that sqlx 0.8 does
         // not return an open transaction to the pool. The wait for a connection can be cancelled.
         #[allow(clippy::useless_conversion, reason = "sqlx 0.8 needs it")]
@@ -129,6 +136,7 @@ impl TiedTransaction {
                 tie,
                 owners,
                 surrounding,
+                mark,
             }),
             Err(error) => Err(explain(error, &tie).await),
         }
@@ -157,13 +165,15 @@ impl TiedTransaction {
     pub async fn tie(mut transaction: Transaction<'static, Postgres>) -> Result<Self, Error> {
         let tie = Tie::current().map_err(ours)?;
         let owners = CommitOwners::here();
-        let surrounding = nesting::surrounding();
-        match execute(&mut transaction, tie_statements(&tie)).await {
+        let surrounding = nesting::callers();
+        let mark = random_id();
+        match execute(&mut transaction, tie_statements(&tie, mark)).await {
             Ok(()) => Ok(Self {
                 transaction,
                 tie,
                 owners,
                 surrounding,
+                mark,
             }),
             Err(error) => Err(explain(error, &tie).await),
         }
@@ -205,7 +215,7 @@ impl TiedTransaction {
             let job = job
                 .and_then(|job| job.for_transaction(&self.tie.lease, due))
                 .map_err(ours)?;
-            execute_with(&mut self.transaction, PreparedJob::SQL, job.value()).await?;
+            execute_with(&mut self.transaction, self.mark, PreparedJob::SQL, job.value()).await?;
             Ok(job.id())
         })
     }
@@ -246,7 +256,7 @@ impl TiedTransaction {
                 .map_err(ours)?;
             let ids = jobs.iter().map(PreparedJob::id).collect();
             for batch in array_literals(jobs) {
-                execute_with(&mut self.transaction, PreparedJob::SQL_ALL, &batch).await?;
+                execute_with(&mut self.transaction, self.mark, PreparedJob::SQL_ALL, &batch).await?;
             }
             Ok(ids)
         })
@@ -272,7 +282,7 @@ impl TiedTransaction {
     ///   Nothing is committed.
     pub async fn commit(self) -> Result<(), Error> {
         // The transaction may have been passed to another call.
-        let mut leases = self.surrounding.iter().cloned().chain(nesting::surrounding());
+        let mut leases = self.surrounding.iter().cloned().chain(nesting::callers());
         let Some(lease) = leases.find(|lease| self.lacks_result(lease)) else {
             return self.commit_without_result().await;
         };
@@ -370,6 +380,7 @@ impl TiedTransaction {
             mut transaction,
             tie,
             mut owners,
+            mark,
             ..
         } = self;
         // The transaction may have been passed to another call, which now awaits the outcome.
@@ -383,7 +394,7 @@ impl TiedTransaction {
             .collect();
         let (reply, outcome) = oneshot::channel();
         let commit = async move {
-            let outcome = store_and_commit(&mut transaction, result.as_ref()).await;
+            let outcome = store_and_commit(&mut transaction, mark, result.as_ref()).await;
             if outcome.is_ok() {
                 if let (Some(result), Some((_, pending))) = (result, tie.pending_result()) {
                     pending.committed.get_or_init(|| result.encoded);
@@ -437,13 +448,19 @@ struct TiedResult {
     encoded: Box<RawValue>,
 }
 
-async fn store_and_commit(connection: &mut PgConnection, result: Option<&TiedResult>) -> Result<(), Error> {
+async fn store_and_commit(connection: &mut PgConnection, mark: Uuid, result: Option<&TiedResult>) -> Result<(), Error> {
     if let Some(result) = result {
-        execute_with(connection, Tie::SQL, result.tie.value()).await?;
+        execute_with(connection, mark, Tie::SQL, result.tie.value()).await?;
     }
     // The `SELECT` also fails if the transaction is aborted. `COMMIT` alone would roll back and
     // report success.
-    execute(connection, format!("SELECT {STILL_TIED}; COMMIT AND CHAIN")).await
+    let check = zero_unless_rolled_back(&format!("'{mark}'"));
+    execute(connection, format!("SELECT {check}; COMMIT AND CHAIN")).await
+}
+
+/// Returns an expression that fails if the transaction with this `mark` was rolled back.
+fn zero_unless_rolled_back(mark: &str) -> String {
+    format!("CASE current_setting('{MARK}', true) WHEN {mark} THEN '0' ELSE '{ROLLED_BACK}' END::int")
 }
 
 /// Returns statements that run [`Tie::SQL`] without a parameter, which a message with several
@@ -454,7 +471,7 @@ async fn store_and_commit(connection: &mut PgConnection, result: Option<&TiedRes
 ///   a `CALL`, with an entry for each value.
 /// - `FOR UPDATE` locks nothing. Pgpool-II looks only at a message's first statement, and must see
 ///   a write to keep the transaction's reads on the primary.
-fn tie_statements(tie: &Tie) -> String {
+fn tie_statements(tie: &Tie, mark: Uuid) -> String {
     let value = tie.value();
     let mut hex = String::with_capacity(value.len() * 2);
     for byte in value.bytes() {
@@ -463,7 +480,8 @@ fn tie_statements(tie: &Tie) -> String {
     }
     let value = format!("convert_from(decode('{hex}', 'hex'), 'UTF8')");
     let call = Tie::SQL.replace("$1", "current_setting('distributed_lock.argument')");
-    format!("SELECT set_config('distributed_lock.argument', {value}, true) IS NULL FOR UPDATE; {call}")
+    let argument = format!("set_config('distributed_lock.argument', {value}, true)");
+    format!("SELECT {argument} || set_config('{MARK}', '{mark}', false) IS NULL FOR UPDATE; {call}")
 }
 
 async fn execute(connection: &mut PgConnection, sql: String) -> Result<(), Error> {
@@ -473,34 +491,37 @@ async fn execute(connection: &mut PgConnection, sql: String) -> Result<(), Error
     connection.execute(sql.sql()).await.map(drop).map_err(explain_refusal)
 }
 
-/// Runs `sql` with `value` as `$1`, but only in the tied transaction. The server logs the text of a
-/// statement that fails, but by default not its parameters.
-async fn execute_with(connection: &mut PgConnection, sql: &'static str, value: &str) -> Result<(), Error> {
+/// Runs `sql` with `value` as `$1`, unless the transaction with this `mark` was rolled back. The
+/// server logs the text of a statement that fails, but by default not its parameters.
+async fn execute_with(connection: &mut PgConnection, mark: Uuid, sql: &'static str, value: &str) -> Result<(), Error> {
     // Keeping the statement saves a round trip each time, but fails behind a pooler that lacks
     // prepared statements. So keep it only where the application keeps its own.
     let is_kept = connection.cached_statements_size() > 0;
     // A `CALL` has no `WHERE`, so its argument carries the check, which adds nothing to the text.
-    let sql = QueryBuilder::<Postgres>::new(sql.replace("$1", &format!("($1 || left('', {STILL_TIED}))")));
-    let done = query(sql.sql())
-        .persistent(is_kept)
-        .bind(value)
-        .execute(connection)
-        .await;
+    let checked = format!("($1 || left('', {}))", zero_unless_rolled_back("$2"));
+    let sql = QueryBuilder::<Postgres>::new(sql.replace("$1", &checked));
+    let statement = query(sql.sql()).persistent(is_kept).bind(value).bind(mark.to_string());
+    let done = statement.execute(connection).await;
     done.map(drop).map_err(explain_refusal)
 }
 
 fn explain_refusal(error: Error) -> Error {
-    match error.as_database_error() {
-        Some(refusal)
-            if refusal.code().as_deref() == Some(NO_TABLE) && refusal.message().contains("distributed_lock.") =>
-        {
+    let Some(refusal) = error.as_database_error() else {
+        return error;
+    };
+    let ended = |reason| ours(LockError::invalid_option(None, "TiedTransaction", reason));
+    match refusal.code().as_deref() {
+        Some(NO_TABLE) if refusal.message().contains("distributed_lock.") => {
             ours(LockError::unavailable(format!("{}{SCHEMA_ADVICE}", refusal.message())))
         }
-        Some(refusal) if refusal.code().as_deref() == Some(NO_NUMBER) && refusal.message().contains("not tied") => {
-            let reason = "a statement such as `ROLLBACK` or `COMMIT` has ended this transaction, and what a `COMMIT` \
-                has written stays; end it only with its methods, and use a savepoint to undo a part";
-            ours(LockError::invalid_option(None, "TiedTransaction", reason))
-        }
+        Some(NO_NUMBER) if refusal.message().contains(ROLLED_BACK) => ended(
+            "a statement such as `ROLLBACK` has ended this transaction, or `RESET ALL` has undone its tie; end it \
+             only with its methods, and use a savepoint to undo a part",
+        ),
+        Some(NO_TRANSACTION) => ended(
+            "a `COMMIT` statement has ended this transaction, so its writes, jobs and result are stored, but not \
+             together; end it only with its methods",
+        ),
         _ => error,
     }
 }
