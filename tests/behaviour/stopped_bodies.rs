@@ -160,9 +160,12 @@ async fn shutdown_keeps_lock_of_body_that_is_not_polled_but_frees_a_guard() {
     let fixture = Fixture::memory().await;
     let (locks, other) = (fixture.manager(), fixture.another_manager());
     let _guard = locks.lock("guard").acquire().await.unwrap();
+    let escapes = async { locks.lock("returned").reentrant().acquire().await.unwrap() };
+    let _reentered = locks.lock("returned").run(escapes).await.unwrap();
     let mut call = Box::pin(locks.lock("body").run(pending::<()>()));
     poll_until(call.as_mut(), sleep(RUNS_FOR)).await;
     soon("the shutdown", locks.shutdown(Duration::ZERO)).await;
     assert!(other.inspect("guard").await.unwrap().is_none());
+    assert!(other.inspect("returned").await.unwrap().is_none());
     assert!(other.inspect("body").await.unwrap().is_some());
 }

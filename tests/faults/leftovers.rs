@@ -119,7 +119,7 @@ async fn acquire_that_is_cancelled_after_request_refuses_no_call(backend: Backen
     assert!(futures_util::poll!(cancelled.as_mut()).is_pending());
     eventually("the grant", TIMEOUT, async || server.is_held("lock:job")).await;
     assert!(futures_util::poll!(call.as_mut()).is_pending());
-    sleep(ms(100)).await;
+    // On PostgreSQL, the request may also wait for the first reply, and share a statement with the release.
     drop(cancelled);
     assert!(call.await.unwrap().is_some());
 }

@@ -125,7 +125,7 @@ impl Body {
             lease.inner().begin_use(shield_token());
         }
         for lease in hold.leases() {
-            lease.has_body.store(true, Ordering::Release);
+            lease.unfinished_bodies.fetch_add(1, Ordering::AcqRel);
         }
         hold.watch(Activity::Running);
         let mut compensation = None;
@@ -257,6 +257,7 @@ impl Body {
     fn finish(&self) -> BodyState {
         let mut lost = Vec::new();
         for (index, lease) in self.hold.leases().enumerate() {
+            lease.unfinished_bodies.fetch_sub(1, Ordering::AcqRel);
             if let Some(reason) = lease.finish() {
                 lost.push(Loss::new(index, lease, reason));
             }

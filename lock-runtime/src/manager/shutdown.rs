@@ -89,7 +89,7 @@ fn release_leases(manager: &ManagerInner, caller: Caller) {
         let leases = &acquirer.active_leases;
         for lease in leases.all() {
             if lease.options.body <= caller {
-                if lease.has_body.load(Ordering::Acquire) {
+                if lease.unfinished_bodies.load(Ordering::Acquire) > 0 {
                     lease.keep_after_stop(lease.held_for());
                 }
                 drop(leases.release(&lease, HoldEnd::Cancelled, Until::Answered));

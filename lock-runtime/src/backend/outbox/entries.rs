@@ -6,7 +6,7 @@
 use std::collections::hash_map::Entry as Slot;
 use std::sync::Arc;
 
-use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
@@ -32,7 +32,8 @@ const UNUSED_COUNTS: usize = 32;
 
 #[derive(Default)]
 struct OfKey {
-    by_token: FxHashMap<Uuid, Entry>,
+    /// Most keys have one, which then needs no allocation.
+    entries: SmallVec<[Entry; 1]>,
     /// The lock that is kept for a stopped body. It admits one holder, so there is no other.
     kept: Option<Box<Kept>>,
 }
@@ -40,6 +41,7 @@ struct OfKey {
 /// One claim on one key. It lasts as long as any of its [`Ticket`]s.
 #[derive(Default)]
 struct Entry {
+    token: Uuid,
     /// True if no body has finished under the claim. A caller that it refuses must not take the
     /// work for done, even if the claim was given up after that caller's request.
     is_unused: bool,
@@ -85,7 +87,7 @@ pub(crate) struct Ticket {
 /// does not keep the call asking.
 #[derive(Default)]
 pub(crate) struct Earlier {
-    tokens: Vec<Uuid>,
+    tokens: SmallVec<[Uuid; 1]>,
     /// [`State::unused_count`] at the request. `None` after the first refusal.
     unused_count: Option<u32>,
 }
@@ -102,6 +104,23 @@ impl State {
     fn unused_count(&self, keys: &Keys) -> u32 {
         let counts = keys.all().iter().map(|key| self.unused_counts[count_index(key)]);
         counts.fold(0, u32::wrapping_add)
+    }
+}
+
+impl OfKey {
+    fn position(&self, token: Uuid) -> Option<usize> {
+        self.entries.iter().position(|entry| entry.token == token)
+    }
+
+    fn entry_or_new(&mut self, token: Uuid) -> &mut Entry {
+        let index = self.position(token).unwrap_or_else(|| {
+            self.entries.push(Entry {
+                token,
+                ..Entry::default()
+            });
+            self.entries.len() - 1
+        });
+        &mut self.entries[index]
     }
 }
 
@@ -161,7 +180,7 @@ impl Entries {
         let mut state = self.0.lock();
         for key in claim.keys.all() {
             let of_key = state.by_key.entry(hash_of(key)).or_default();
-            let entry = of_key.by_token.entry(claim.value.token).or_default();
+            let entry = of_key.entry_or_new(claim.value.token);
             *entry.tickets(stage) += 1;
             change(entry);
         }
@@ -177,11 +196,11 @@ impl Entries {
     pub(crate) fn earlier(&self, keys: &Keys) -> Earlier {
         let state = self.0.lock();
         let mut earlier = Earlier {
-            tokens: Vec::new(),
+            tokens: SmallVec::new(),
             unused_count: Some(state.unused_count(keys)),
         };
         for of_key in keys.all().iter().filter_map(|key| state.by_key.get(&hash_of(key))) {
-            earlier.tokens.extend(of_key.by_token.keys());
+            earlier.tokens.extend(of_key.entries.iter().map(|entry| entry.token));
             earlier
                 .tokens
                 .extend(of_key.kept.as_ref().map(|kept| kept.claim.value.token));
@@ -210,8 +229,8 @@ impl Entries {
                 .tokens
                 .extend(of_key.kept.as_ref().map(|kept| kept.claim.value.token));
             if unused_before.is_some() {
-                let unused = of_key.by_token.iter().filter(|(_, entry)| entry.is_unused);
-                earlier.tokens.extend(unused.map(|(token, _)| *token));
+                let unused = of_key.entries.iter().filter(|entry| entry.is_unused);
+                earlier.tokens.extend(unused.map(|entry| entry.token));
             }
         }
         let has_new_unused = unused_before.is_some_and(|before| before != state.unused_count(keys));
@@ -255,7 +274,7 @@ impl Entries {
         let mut state = self.0.lock();
         let of_key = state.by_key.get_mut(&hash_of(key))?;
         let claim = of_key.kept.take_if(|kept| is_due(kept.due))?.claim;
-        let entry = of_key.by_token.entry(claim.value.token).or_default();
+        let entry = of_key.entry_or_new(claim.value.token);
         entry.is_unused = true;
         entry.due = None;
         entry.sent += 1;
@@ -281,8 +300,8 @@ fn doubt_of(token: Uuid, of_key: Option<&OfKey>, named: Option<Uuid>, now: BootI
     if of_key.kept.as_ref().is_some_and(|kept| kept.claim.value.token == token) {
         return Some(Doubt::Unconfirmed);
     }
-    match of_key.by_token.get(&token) {
-        Some(entry) => entry.doubt(named, now),
+    match of_key.position(token) {
+        Some(index) => of_key.entries[index].doubt(named, now),
         None => Some(Doubt::Ended),
     }
 }
@@ -291,19 +310,19 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let mut state = self.entries.0.lock();
         for key in self.keys.all() {
-            let Slot::Occupied(mut of_key) = state.by_key.entry(hash_of(key)) else {
+            let Slot::Occupied(mut slot) = state.by_key.entry(hash_of(key)) else {
                 continue;
             };
-            let OfKey { by_token, kept } = of_key.get_mut();
-            if let Slot::Occupied(mut slot) = by_token.entry(self.token) {
-                let entry = slot.get_mut();
+            let of_key = slot.get_mut();
+            if let Some(index) = of_key.position(self.token) {
+                let entry = &mut of_key.entries[index];
                 *entry.tickets(self.stage) -= 1;
                 if entry.sent + entry.retried == 0 {
-                    slot.remove();
+                    of_key.entries.swap_remove(index);
                 }
             }
-            if by_token.is_empty() && kept.is_none() {
-                of_key.remove();
+            if of_key.entries.is_empty() && of_key.kept.is_none() {
+                slot.remove();
             }
         }
         free_if_empty(&mut state.by_key);

@@ -67,8 +67,8 @@ pub(crate) struct LeaseInner {
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
     is_used: AtomicBool,
-    /// True once a body has started under this lease.
-    pub(crate) has_body: AtomicBool,
+    /// The bodies that have begun under this lease, and have not returned.
+    pub(crate) unfinished_bodies: AtomicU32,
     /// True once the shutdown of any manager has refused or stopped a call under this lease.
     has_nested_refusal: AtomicBool,
     /// The mutable state of the lease. User code never runs while this mutex is locked.
@@ -193,7 +193,7 @@ impl LeaseInner {
             telemetry,
             handles: AtomicU32::new(1),
             is_used: AtomicBool::new(false),
-            has_body: AtomicBool::new(false),
+            unfinished_bodies: AtomicU32::new(0),
             has_nested_refusal: AtomicBool::new(false),
             state: Mutex::new(state),
             #[cfg(feature = "once")]
