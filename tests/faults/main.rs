@@ -17,6 +17,7 @@ mod connect;
 mod connect_lazy;
 mod credentials;
 mod data_loss;
+mod end_of_wait;
 mod expiry;
 mod fail_fast;
 mod false_alarms;
