@@ -2,9 +2,8 @@
 //! fail no call.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use lock_runtime::jobs::{JobOutcome, JobState};
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{
@@ -81,9 +80,8 @@ async fn lock_request_passes_most_of_the_small_jobs() {
     assert!(ahead < 40, "{ahead} jobs were ahead of the lock request");
 }
 
-/// The connections die `idle` after their last reply. `rtt` keeps a new login from fitting into the
-/// last moments of the upload's time.
-async fn enqueue_on_dead_connections(topology: Topology, idle: Duration, rtt: Duration) {
+/// A dead connection is as silent as a slow upload, so it may use up the time of one.
+async fn enqueue_on_dead_connections(topology: Topology) {
     let remote = Remote::start(topology, ms(0));
     let locks = LockManager::connect(remote.url()).await.unwrap();
     let shop = Shop::new(&locks);
@@ -92,28 +90,21 @@ async fn enqueue_on_dead_connections(topology: Topology, idle: Duration, rtt: Du
         locks.queue().enqueue(call)
     };
     enqueue(1).await.unwrap();
-    sleep(idle).await;
     for proxy in remote.proxies() {
-        proxy.set_rtt(rtt);
+        proxy.set_rtt(ms(100));
         proxy.hold_back();
     }
-    enqueue(2).await.unwrap();
-    assert_eq!(counts(&locks).await, [2, 0, 0, 0]);
+    if let Err(error) = enqueue(2).await {
+        assert!(error.is_unavailable(), "{error}");
+    }
+    let id = enqueue(3).await.unwrap();
+    assert!(locks.queue().get(id).await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn dead_connection_to_redis_is_no_slow_upload() {
-    enqueue_on_dead_connections(Topology::Redis, ms(0), ms(250)).await;
-}
-
-#[tokio::test]
-async fn dead_connection_to_postgres_is_no_slow_upload() {
-    enqueue_on_dead_connections(Topology::Postgres, ms(0), ms(100)).await;
-}
-
-#[tokio::test]
-async fn dead_idle_connection_to_pooler_is_no_slow_upload() {
-    enqueue_on_dead_connections(Topology::PgBouncer, ms(200), ms(100)).await;
+async fn dead_connection_of_upload_is_replaced() {
+    let topologies = [Topology::Redis, Topology::Postgres, Topology::PgBouncer];
+    join_all(topologies.map(enqueue_on_dead_connections)).await;
 }
 
 #[on_each_server]

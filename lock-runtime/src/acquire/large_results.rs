@@ -151,9 +151,7 @@ impl Lookup {
             }
             let transfer = Transfer {
                 bytes,
-                content: Content::Result {
-                    node: backend.node_of(claim.name()),
-                },
+                content: Content::Other,
                 patience: timeout,
                 since,
             };
@@ -193,9 +191,8 @@ async fn fetch(leases: &Arc<ActiveLeases>, claim: &Claim, transfer: Transfer) ->
             let turn = turn?;
             let results = context.capabilities.results.as_ref().ok_or_else(runtime_ended)?;
             let sent = background.clock.now();
-            let record = results.fetch(&name, bytes, turn.timeout).await;
-            turn.end(&record);
-            let record = record?.map(Arc::from);
+            let request = results.fetch(&name, bytes, turn.timeout);
+            let record = turn.carry(request).await?.map(Arc::from);
             Ok(record.map(|record| Fetched { sent, record }))
         };
         drop(caller.send(fetched.await));

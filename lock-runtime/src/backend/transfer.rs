@@ -15,19 +15,13 @@ const TIME_PER_BYTE: Duration = Duration::from_micros(5);
 #[cfg(any(feature = "redis", feature = "postgres"))]
 pub(crate) const DOWNLOAD_STEP: u64 = 16 * 1024;
 
-/// How long requests still wait after a transfer was last seen to advance. That is time for the
-/// next look, or for their own round trip.
-#[cfg(any(feature = "redis", feature = "postgres"))]
+/// How long a request still waits after a transfer was last seen to advance, or should have ended.
+/// That is time for the next look, for its own round trip, or for a retry.
+#[cfg(any(feature = "redis", feature = "once"))]
 pub(crate) const TRANSFER_GRACE: Duration = Duration::from_secs(2);
 
 pub(crate) const fn is_large(bytes: usize) -> bool {
     bytes >= LARGE_BYTES
-}
-
-/// Returns how much of a transfer other requests wait for without a sign of progress. The slowest
-/// link need not carry more, and a larger share would hide an outage for too long.
-pub(crate) fn excused_bytes(bytes: usize) -> usize {
-    bytes.min(1024 * 1024)
 }
 
 /// Returns how long a healthy link may take for this many bytes.

@@ -17,5 +17,3 @@ pub(crate) mod task;
 pub(crate) mod thread;
 pub(crate) mod thread_exit;
 pub(crate) mod timer;
-#[cfg(any(feature = "redis", feature = "once"))]
-pub(crate) mod transfer_watch;

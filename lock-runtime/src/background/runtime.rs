@@ -18,8 +18,6 @@ use crate::background::clock::{BootInstant, Clock};
 use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
-#[cfg(any(feature = "redis", feature = "once"))]
-use crate::background::transfer_watch::TransferWatch;
 
 // Every lock call updates the reference count of the `Arc` around this struct. The alignment avoids
 // false sharing between that count and the fields.
@@ -27,8 +25,6 @@ use crate::background::transfer_watch::TransferWatch;
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
     pub(crate) latency: Latency,
-    #[cfg(any(feature = "redis", feature = "once"))]
-    pub(crate) transfer_watch: TransferWatch,
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
     wakers: Arc<Timer<Waker>>,
@@ -41,8 +37,6 @@ impl BackgroundRuntime {
         Self {
             clock,
             latency: Latency::default(),
-            #[cfg(any(feature = "redis", feature = "once"))]
-            transfer_watch: TransferWatch::default(),
             handle,
             wakers: Arc::default(),
             thread,
@@ -103,23 +97,6 @@ impl BackgroundRuntime {
             Poll::Pending
         })
         .await
-    }
-
-    /// Like [`timeout_at`](Self::timeout_at), but asks for the `limit` again when it is reached.
-    #[cfg(feature = "once")]
-    pub(crate) async fn postponable_timeout<F: Future>(
-        &self,
-        limit: impl Fn() -> BootInstant,
-        future: F,
-    ) -> Result<F::Output, Elapsed> {
-        let mut future = pin!(future);
-        loop {
-            let planned = limit();
-            let output = self.timeout_at(planned, future.as_mut()).await;
-            if output.is_ok() || self.is_stopped() || limit() <= planned {
-                return output;
-            }
-        }
     }
 
     /// Wakes `waker` at the time `at`, or when the runtime is stopped, unless the alarm is dropped

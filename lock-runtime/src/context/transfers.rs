@@ -1,44 +1,32 @@
 //! [`Transfers`]: limits the bytes of jobs and results that a manager has in flight.
 //!
 //! Without a limit, they would queue up in sockets and on the server until all of them time out,
-//! and the renewals behind them too. So they queue here, and the time of each counts from its turn.
-//! Lock requests and renewals take no turn.
+//! and the renewals behind them too. So they queue here, in a lane. Lock requests and renewals take
+//! none.
 
-mod window;
-
-use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{MutexGuard, Notify};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use self::window::Window;
-use crate::backend::transfer::{excused_bytes, is_large, transfer_time};
+use crate::backend::transfer::{TRANSFER_GRACE, is_large, transfer_time};
 use crate::backend::{Away, BackendError, BackendResult, REPLY_GRACE};
 use crate::background::clock::BootInstant;
-use crate::background::latency::MIN_STALL_TIMEOUT;
 use crate::background::runtime::BackgroundRuntime;
 use crate::sync::Mutex;
 
-/// Small transfers share a connection with lock requests, so their budget follows the link's speed.
-/// Even at its minimum, it has room beside a transfer that is stuck.
-const MIN_SMALL_BUDGET: usize = 64 * 1024;
-const MAX_SMALL_BUDGET: usize = 256 * 1024;
-/// A larger transfer takes the whole budget.
-pub(crate) const LARGE_BUDGET: usize = 512 * 1024;
+/// Small values share a connection with lock requests, which they delay by half a second on the
+/// slowest link.
+const SMALL_LANE_BYTES: u32 = 256 * 1024;
+/// A larger value takes the whole lane.
+pub(crate) const LARGE_LANE_BYTES: u32 = 512 * 1024;
 
-/// Each size has a budget of its own, so that a single job does not wait behind a hundred lists. So
-/// have results, which a blocked queue must not keep from being stored, and so has each node of a
-/// cluster, so that a dead one holds up no other.
-#[derive(Default)]
+/// Small values have a lane of their own, so that a single job does not wait behind a list.
 pub(crate) struct Transfers {
-    budgets: Mutex<BTreeMap<BudgetName, Arc<Budget>>>,
-}
-
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct BudgetName {
-    is_large: bool,
-    content: Content,
+    small: Arc<Lane>,
+    large: Arc<Lane>,
 }
 
 /// A request that has, or asks for, jobs or a result.
@@ -51,43 +39,41 @@ pub(crate) struct Transfer {
     pub(crate) since: BootInstant,
 }
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "there are no jobs"))]
+#[derive(Clone, Copy)]
 pub(crate) enum Content {
-    /// These share the budgets of stored jobs. Only one such transfer at a time competes for them,
-    /// so that producers starve neither workers nor listings.
+    /// Only one such transfer at a time stands in line, so that producers starve nobody else.
+    #[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "there are no jobs"))]
     NewJobs,
-    StoredJobs,
-    /// `node` is the cluster node that has it.
-    Result {
-        node: Option<Arc<str>>,
-    },
+    /// A result, or jobs that are read.
+    Other,
 }
 
-/// The right to send a [`Transfer`]. Keep it until the reply, even if the caller has gone.
+/// The right to send a [`Transfer`].
 pub(crate) struct Turn {
     /// The time for the request and its retries.
     pub(crate) timeout: Duration,
-    budget: Arc<Budget>,
-    bytes: usize,
-    began: BootInstant,
+    room: Room,
     runtime: Arc<BackgroundRuntime>,
 }
 
-struct Budget {
-    /// The transfer that has this is the next to get room. The others wait in the order of arrival.
-    line: tokio::sync::Mutex<()>,
-    turn_ended: Notify,
-    /// The transfer of new jobs that has this may join the line.
+struct Room {
+    lane: Arc<Lane>,
+    bytes: usize,
+    _permit: OwnedSemaphorePermit,
+}
+
+struct Lane {
+    capacity: u32,
+    /// A permit for each byte.
+    room: Arc<Semaphore>,
+    bytes_in_flight: AtomicUsize,
+    /// The transfer of new jobs that has this may wait for room.
     next_producer: tokio::sync::Mutex<()>,
     progress: Mutex<Progress>,
 }
 
+#[derive(Default)]
 struct Progress {
-    window: Window,
-    bytes_in_flight: usize,
-    /// How many of them the transfers of other budgets wait for.
-    excused_bytes: usize,
     answered_at: Option<BootInstant>,
     /// When a transfer has last ended without an answer, even if a later one has had one.
     failed_at: Option<BootInstant>,
@@ -95,136 +81,103 @@ struct Progress {
     failure: Option<BackendError>,
 }
 
+impl Default for Transfers {
+    fn default() -> Self {
+        Self {
+            small: Lane::new(SMALL_LANE_BYTES),
+            large: Lane::new(LARGE_LANE_BYTES),
+        }
+    }
+}
+
 impl Transfers {
+    /// Returns `timeout`, or more if large values are in flight. They share the link with the
+    /// request, and on PostgreSQL its session.
+    pub(crate) fn stretch(&self, timeout: Duration) -> Duration {
+        let allowance = transfer_time(self.large.bytes_in_flight.load(Ordering::Relaxed));
+        timeout.max(allowance + timeout.min(TRANSFER_GRACE))
+    }
+
     /// Waits for as long as the server answers other transfers. After an error, nothing may be
     /// sent.
     ///
     /// Poll this on the background thread: a caller that is not polled would keep its room from
     /// the others. Cancel safe.
     pub(crate) async fn turn(&self, transfer: Transfer, runtime: &Arc<BackgroundRuntime>) -> BackendResult<Turn> {
-        let budget = self.budget_for(&transfer, runtime);
-        let first_in_line = budget.line.try_lock().ok();
-        let (_first_in_line, has_waited) = match first_in_line.filter(|_| budget.has_room(&transfer, runtime)) {
-            Some(first_in_line) => (first_in_line, false),
-            None => (Box::pin(budget.wait_for_room(&transfer, runtime)).await?, true),
+        let lane = if is_large(transfer.bytes) {
+            &self.large
+        } else {
+            &self.small
         };
-        let now = runtime.clock.now();
-        let timeout = budget.deadline(&transfer, transfer.bytes, runtime).since(now);
-        // A request without time for its reply would only leave its outcome unknown.
-        if timeout < MIN_STALL_TIMEOUT {
-            let progress = budget.progress.lock();
-            if has_waited || progress.failure.is_some() {
-                return Err(progress.not_sent());
+        let start = || lane.progress.lock().start_of(transfer.since);
+        let give_up_at = || start().plus(self.stretch(transfer.patience));
+        let mut room = pin!(lane.room_for(&transfer));
+        let room = loop {
+            let planned = give_up_at();
+            match runtime.timeout_at(planned, room.as_mut()).await {
+                Ok(Some(room)) => break room,
+                Err(_) if !runtime.is_stopped() && give_up_at() > planned => {}
+                Ok(None) | Err(_) => return Err(lane.progress.lock().not_sent()),
             }
+        };
+        let left = start().plus(transfer.patience).since(runtime.clock.now());
+        // A request without time for its reply would only leave its outcome unknown.
+        if left.is_zero() && lane.progress.lock().failure.is_some() {
+            return Err(lane.progress.lock().not_sent());
         }
-        budget.count(transfer.bytes, runtime);
         Ok(Turn {
-            timeout: timeout.max(REPLY_GRACE),
-            budget: Arc::clone(&budget),
-            bytes: transfer.bytes,
-            began: now,
+            timeout: self.stretch(left.max(REPLY_GRACE)),
+            room,
             runtime: Arc::clone(runtime),
         })
     }
+}
 
-    fn budget_for(&self, transfer: &Transfer, runtime: &BackgroundRuntime) -> Arc<Budget> {
-        let content = match &transfer.content {
-            Content::NewJobs | Content::StoredJobs => Content::StoredJobs,
-            result @ Content::Result { .. } => result.clone(),
+impl Lane {
+    fn new(capacity: u32) -> Arc<Self> {
+        Arc::new(Self {
+            capacity,
+            room: Arc::new(Semaphore::new(capacity as usize)),
+            bytes_in_flight: AtomicUsize::new(0),
+            next_producer: tokio::sync::Mutex::default(),
+            progress: Mutex::default(),
+        })
+    }
+
+    async fn room_for(self: &Arc<Self>, transfer: &Transfer) -> Option<Room> {
+        let _next = match transfer.content {
+            Content::NewJobs => Some(self.next_producer.lock().await),
+            Content::Other => None,
         };
-        let name = BudgetName {
-            is_large: is_large(transfer.bytes),
-            content,
-        };
-        let window = if name.is_large {
-            Window::new(LARGE_BUDGET, LARGE_BUDGET)
-        } else {
-            Window::new(MIN_SMALL_BUDGET, MAX_SMALL_BUDGET)
-        };
-        let new_budget = || {
-            if let Content::Result { node: Some(_) } = transfer.content {
-                runtime.transfer_watch.add_cluster_connection();
-            }
-            Arc::new(Budget::new(window))
-        };
-        Arc::clone(self.budgets.lock().entry(name).or_insert_with(new_budget))
+        let permits = u32::try_from(transfer.bytes).unwrap_or(u32::MAX).min(self.capacity);
+        let permit = Arc::clone(&self.room).acquire_many_owned(permits).await.ok()?;
+        self.bytes_in_flight.fetch_add(transfer.bytes, Ordering::Relaxed);
+        Some(Room {
+            lane: Arc::clone(self),
+            bytes: transfer.bytes,
+            _permit: permit,
+        })
     }
 }
 
-impl Budget {
-    fn new(window: Window) -> Self {
-        Self {
-            line: tokio::sync::Mutex::default(),
-            turn_ended: Notify::new(),
-            next_producer: tokio::sync::Mutex::default(),
-            progress: Mutex::new(Progress {
-                window,
-                bytes_in_flight: 0,
-                excused_bytes: 0,
-                answered_at: None,
-                failed_at: None,
-                failure: None,
-            }),
-        }
-    }
-
-    fn has_room(&self, transfer: &Transfer, runtime: &BackgroundRuntime) -> bool {
-        let progress = self.progress.lock();
-        progress.bytes_in_flight == 0
-            || progress.bytes_in_flight + transfer.bytes <= progress.window.bytes(runtime.clock.now())
-    }
-
-    fn count(&self, bytes: usize, runtime: &BackgroundRuntime) {
-        let mut progress = self.progress.lock();
-        progress.bytes_in_flight += bytes;
-        progress.excused_bytes += excused_bytes(bytes);
-        runtime.transfer_watch.begin(excused_bytes(bytes));
-    }
-
-    async fn wait_for_room(
-        &self,
-        transfer: &Transfer,
-        runtime: &BackgroundRuntime,
-    ) -> BackendResult<MutexGuard<'_, ()>> {
-        let room = async {
-            let _next = match transfer.content {
-                Content::NewJobs => Some(self.next_producer.lock().await),
-                Content::StoredJobs | Content::Result { .. } => None,
-            };
-            let first_in_line = self.line.lock().await;
-            // Only the end of a turn makes room: a window does not open without an answer.
-            while !self.has_room(transfer, runtime) {
-                self.turn_ended.notified().await;
-            }
-            first_in_line
-        };
-        let give_up_at = || runtime.transfer_watch.extend(self.deadline(transfer, 0, runtime));
-        let room = runtime.postponable_timeout(give_up_at, room).await;
-        room.map_err(|_| self.progress.lock().not_sent())
-    }
-
-    /// Returns when `transfer` gives up, if it needs `more_bytes` and those in flight. Its time
-    /// counts from the last answer, so that all transfers give up together in an outage.
-    fn deadline(&self, transfer: &Transfer, more_bytes: usize, runtime: &BackgroundRuntime) -> BootInstant {
-        let progress = self.progress.lock();
-        // The other budgets share the link, and on PostgreSQL the session. Half of their bytes
-        // count, because the time for a byte has that margin.
-        let elsewhere = runtime
-            .transfer_watch
-            .bytes_in_flight()
-            .saturating_sub(progress.excused_bytes);
-        let needed = transfer_time(progress.bytes_in_flight + more_bytes + elsewhere / 2) + REPLY_GRACE;
-        // If only some transfers fail, as new jobs do on a full server, the answers to the others
-        // must not give each of those a new time.
-        let start = match progress.answered_at {
-            Some(answered_at) if progress.failed_at <= Some(transfer.since) => answered_at.max(transfer.since),
-            _ => transfer.since,
-        };
-        start.plus(transfer.patience.max(needed))
+impl Drop for Room {
+    fn drop(&mut self) {
+        self.lane.bytes_in_flight.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 impl Progress {
+    /// Returns from when the patience counts of a transfer that has waited `since` then. That is
+    /// the last answer, so that all transfers give up together in an outage.
+    fn start_of(&self, since: BootInstant) -> BootInstant {
+        match self.answered_at {
+            // If only some transfers fail, as new jobs do on a full server, the answers to the
+            // others must not give each of those a new time.
+            Some(answered_at) if self.failed_at <= Some(since) => answered_at.max(since),
+            _ => since,
+        }
+    }
+
     fn not_sent(&self) -> BackendError {
         let reason = "not sent, because earlier requests with jobs or results have had no answer";
         match &self.failure {
@@ -235,11 +188,28 @@ impl Progress {
 }
 
 impl Turn {
-    /// Passes the turn on. `reply` is the outcome of the request, after its retries.
-    pub(crate) fn end<T>(self, reply: &BackendResult<T>) {
-        let now = self.runtime.clock.now();
-        let mut progress = self.budget.progress.lock();
-        match reply {
+    /// Awaits `request` with its retries, and passes the turn on. Await this even if the caller has
+    /// gone, because the bytes are still in flight.
+    ///
+    /// The turn ends early once the slowest link would have carried the lane's bytes. The request
+    /// then waits for something else, such as a blocked queue or a dead node, which must hold up
+    /// no other.
+    pub(crate) async fn carry<T>(self, request: impl Future<Output = BackendResult<T>>) -> BackendResult<T> {
+        let Self { room, runtime, .. } = self;
+        let lane = Arc::clone(&room.lane);
+        let link_time = transfer_time(room.bytes.max(lane.capacity as usize)) + REPLY_GRACE;
+        let mut request = pin!(request);
+        let in_turn = runtime.timeout_at(runtime.clock.now().plus(link_time), request.as_mut());
+        let (reply, _room) = match in_turn.await {
+            Ok(reply) => (reply, Some(room)),
+            Err(_) => {
+                drop(room);
+                (request.await, None)
+            }
+        };
+        let now = runtime.clock.now();
+        let mut progress = lane.progress.lock();
+        match &reply {
             Err(failure) if !failure.kind.is_final() => {
                 progress.failed_at = Some(now);
                 progress.failure = Some(failure.without_source());
@@ -247,20 +217,10 @@ impl Turn {
             Ok(_) | Err(_) => {
                 progress.answered_at = Some(now);
                 progress.failure = None;
-                progress.window.record_answer(self.bytes, self.began, now);
             }
         }
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        let mut progress = self.budget.progress.lock();
-        progress.bytes_in_flight -= self.bytes;
-        progress.excused_bytes -= excused_bytes(self.bytes);
-        self.runtime.transfer_watch.end(excused_bytes(self.bytes));
         drop(progress);
-        self.budget.turn_ended.notify_one();
+        reply
     }
 }
 
@@ -271,7 +231,7 @@ mod tests {
 
     use super::*;
 
-    const BATCH: usize = LARGE_BUDGET;
+    const BATCH: usize = LARGE_LANE_BYTES as usize;
     const MIB: usize = 1024 * 1024;
 
     /// Starts the transfers together. The server answers each after its milliseconds, or never.
@@ -288,7 +248,7 @@ mod tests {
         let send = async |(index, &(bytes, takes)): (usize, &(usize, Option<u64>))| {
             let mut transfer = Transfer {
                 bytes,
-                content: Content::StoredJobs,
+                content: Content::Other,
                 patience: Duration::from_secs(4),
                 since: runtime.clock.now(),
             };
@@ -297,9 +257,13 @@ mod tests {
             let is_sent = turn.is_ok();
             if let Ok(turn) = turn {
                 let takes = takes.map(Duration::from_millis);
-                assert!(takes <= Some(turn.timeout), "{takes:?} is more than {:?}", turn.timeout);
-                sleep(takes.unwrap_or(turn.timeout)).await;
-                turn.end(&takes.ok_or_else(|| BackendError::unknown(Away::Silent, "no reply")));
+                let timeout = turn.timeout;
+                assert!(takes <= Some(timeout), "{takes:?} is more than {timeout:?}");
+                let request = async {
+                    sleep(takes.unwrap_or(timeout)).await;
+                    takes.ok_or_else(|| BackendError::unknown(Away::Silent, "no reply"))
+                };
+                assert_eq!(turn.carry(request).await.ok(), takes);
             }
             (began.elapsed().as_millis() / 100 * 100, is_sent)
         };
@@ -313,13 +277,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn small_budget_grows_only_if_answers_are_quick() {
-        let in_rounds = async |millis| {
-            let ends = ends(&[(30_000, Some(millis)); 14]).await;
-            Vec::from_iter(ends.chunk_by(|one, other| one == other).map(<[_]>::len))
-        };
-        assert_eq!(in_rounds(100).await, [2, 4, 7, 1]);
-        assert_eq!(in_rounds(1_000).await, [2; 7]);
+    async fn small_values_fill_their_lane() {
+        let ends = ends(&[(30_000, Some(100)); 14]).await;
+        let in_rounds = ends.chunk_by(|one, other| one == other).map(<[_]>::len);
+        assert_eq!(Vec::from_iter(in_rounds), [8, 6]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -340,45 +301,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn blocked_jobs_hold_up_no_result() {
-        let second_is_result = |index: usize, transfer: &mut Transfer| {
-            if index == 1 {
-                transfer.content = Content::Result { node: None };
-            }
-        };
-        let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], second_is_result).await;
-        assert_eq!(ends, [(4_000, true), (100, true)]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn dead_node_holds_up_no_other() {
-        let on_own_node = |index: usize, transfer: &mut Transfer| {
-            let node = Some(index.to_string().into());
-            transfer.content = Content::Result { node };
-        };
-        let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], on_own_node).await;
-        assert_eq!(ends, [(4_000, true), (100, true)]);
+    async fn request_without_answer_holds_up_others_only_for_its_time_on_the_link() {
+        let patient = |_, transfer: &mut Transfer| transfer.patience = Duration::from_secs(30);
+        let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], patient).await;
+        assert_eq!(ends, [(30_000, true), (3_400, true)]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn answers_between_failures_give_no_new_time() {
-        let all = [(BATCH, None), (BATCH, Some(100)), (BATCH, None), (BATCH, None)];
-        let patience = |index: usize, transfer: &mut Transfer| {
-            transfer.patience = Duration::from_secs([4, 30, 5, 5][index]);
-        };
-        let expected = [(4_000, true), (4_100, true), (5_000, true), (5_000, false)];
-        assert_eq!(ends_with(&all, patience).await, expected);
+        let at = |seconds| BootInstant::from_nanos(0).plus(Duration::from_secs(seconds));
+        for (failed_at, start) in [(None, 5), (Some(1), 5), (Some(3), 2)] {
+            let progress = Progress {
+                answered_at: Some(at(5)),
+                failed_at: failed_at.map(at),
+                failure: None,
+            };
+            assert_eq!(progress.start_of(at(2)), at(start));
+        }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn huge_transfer_does_not_hide_outage_from_small_one() {
-        let ends = ends(&[(16 * MIB, None), (100, None)]).await;
-        assert_eq!(ends[1], (4_000, true));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn transfers_give_up_together_and_only_the_first_is_in_doubt() {
-        let expected = [(4_000, true), (4_000, false), (4_000, false)];
-        assert_eq!(ends(&[(BATCH, None); 3]).await, expected);
+    async fn waiting_transfers_give_up_together() {
+        let ends = ends(&[(BATCH, None); 100]).await;
+        assert_eq!(ends[..2], [(4_600, true), (6_600, true)]);
+        assert_eq!(ends[2..], [(4_600, false); 98]);
     }
 }

@@ -16,7 +16,7 @@ use crate::background::backoff::doubling_delays;
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::context::ManagerContext;
-use crate::context::transfers::{Content, LARGE_BUDGET, Transfer, Turn};
+use crate::context::transfers::{Content, LARGE_LANE_BYTES, Transfer, Turn};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
@@ -27,7 +27,7 @@ use crate::telemetry::Telemetry;
 pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What a reply with jobs counts as, if nothing is known of their size.
-pub(super) const UNKNOWN_SIZE: usize = LARGE_BUDGET;
+pub(super) const UNKNOWN_SIZE: usize = LARGE_LANE_BYTES as usize;
 
 #[derive(Clone)]
 pub(super) struct JobClient {
@@ -136,7 +136,7 @@ impl JobClient {
     pub(super) async fn turn_to_download(&self, bytes: usize) -> BackendResult<Turn> {
         let transfer = Transfer {
             bytes,
-            content: Content::StoredJobs,
+            content: Content::Other,
             patience: CALLER_TIMEOUT,
             since: self.background.clock.now(),
         };
@@ -150,9 +150,8 @@ impl JobClient {
         turn: Turn,
         request: impl StoreRequest<T>,
     ) -> BackendResult<T> {
-        let reply = self.retry_transfer(turn.timeout, request).await;
-        turn.end(&reply);
-        reply
+        let request = self.retry_transfer(turn.timeout, request);
+        turn.carry(request).await
     }
 
     fn retry_request<T: Send + 'static, Q: StoreRequest<T>>(
@@ -162,7 +161,9 @@ impl JobClient {
         request: Q,
     ) -> impl Future<Output = BackendResult<T>> + Send + use<T, Q> {
         let store = Arc::clone(&self.store);
-        let deadline = Deadline::after(&self.background.without_thread(), timeout);
+        let transfers = &self.context.transfers;
+        let attempt_timeout = transfers.stretch(attempt_timeout);
+        let deadline = Deadline::after(&self.background.without_thread(), transfers.stretch(timeout));
         async move {
             let mut delays = doubling_delays();
             let mut answer = None;

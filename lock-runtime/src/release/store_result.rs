@@ -66,10 +66,8 @@ async fn write_in_turn(
     let turn = loop {
         let transfer = Transfer {
             bytes: result.record.len(),
-            content: Content::Result {
-                node: context.backend.node_of(lease.claim.name()),
-            },
-            patience: lease.options.ttl,
+            content: Content::Other,
+            patience: lease.options.ttl + transfer_time(result.record.len()),
             since: background.clock.now(),
         };
         match context.transfers.turn(transfer, background).await {
@@ -80,9 +78,7 @@ async fn write_in_turn(
         }
     };
     let deadline = Deadline::after(background, turn.timeout);
-    let stored = write(lease, results, result, afterwards, &deadline).await;
-    turn.end(&stored);
-    stored
+    turn.carry(write(lease, results, result, afterwards, &deadline)).await
 }
 
 /// Retries until the deadline. Returns false if another result was cached first.
@@ -106,22 +102,15 @@ async fn write(
         };
         store_or_record_refusal(lease, results, request, timeout)
     };
-    let reply_timeout = REPLY_TIMEOUT + transfer_time(result.record.len());
-    let retries = retry_transient(deadline, || store(deadline.left().min(reply_timeout)));
+    if is_large(result.record.len()) {
+        // A second upload would only slow down the first.
+        return retry_transient(deadline, || store(deadline.left())).await;
+    }
+    let retries = retry_transient(deadline, || store(deadline.left().min(REPLY_TIMEOUT)));
     // A write without a reply may be lost, so it is repeated. It may also be slow, as the next
     // would be, so it is still awaited.
     let mut first_write = pin!(store(deadline.left()));
-    let runtime = deadline.runtime();
-    let overdue_at = deadline.within(reply_timeout).at();
-    // A second upload would only slow down the first.
-    let repeat_at = || {
-        if is_large(result.record.len()) {
-            runtime.transfer_watch.extend(overdue_at)
-        } else {
-            overdue_at
-        }
-    };
-    match runtime.postponable_timeout(repeat_at, &mut first_write).await {
+    match deadline.within(REPLY_TIMEOUT).limit(&mut first_write).await {
         Ok(Err(failure)) if !failure.kind.is_final() && !deadline.left().is_zero() => retries.await,
         Ok(reply) => reply,
         Err(Elapsed) => tokio::select! {

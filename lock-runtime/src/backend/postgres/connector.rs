@@ -50,6 +50,8 @@ pub(super) struct Connector {
     /// When the server has last served a statement, on any session, as nanoseconds of a
     /// `BootInstant`.
     pub(super) last_reply: AtomicU64,
+    /// The same for a part of a large reply.
+    pub(super) last_download: AtomicU64,
 }
 
 impl Connector {
@@ -62,6 +64,12 @@ impl Connector {
             return Duration::ZERO;
         }
         self.hosts.connect_timeout().unwrap_or_default()
+    }
+
+    pub(super) fn record_download(&self) {
+        self.last_download
+            .store(Clock::Real.now().as_nanos(), Ordering::Relaxed);
+        self.record_reply();
     }
 
     pub(super) fn record_reply(&self) {

@@ -113,7 +113,7 @@ async fn send(operation: Operation, jobs: Vec<NewJob>, origins: Arc<[Origin]>, m
     // A request that has failed may still store the jobs, even if its retry is refused.
     let unrefused = Arc::new(AtomicU32::new(0));
     let copies = Arc::clone(&unrefused);
-    let mut request = pin!(client.retry_transfer(turn.timeout, move |store, timeout| {
+    let request = client.retry_transfer(turn.timeout, move |store, timeout| {
         copies.fetch_add(1, Ordering::Relaxed);
         let copies = Arc::clone(&copies);
         Box::pin(store.enqueue(&jobs, timeout).inspect(move |reply| {
@@ -121,17 +121,16 @@ async fn send(operation: Operation, jobs: Vec<NewJob>, origins: Arc<[Origin]>, m
                 copies.fetch_sub(1, Ordering::Relaxed);
             }
         }))
-    }));
+    });
+    let mut request = pin!(turn.carry(request));
     let reply = tokio::select! {
         biased;
         reply = &mut request => reply,
         () = caller.closed() => {
             drop(withdrawal);
-            // The bytes are still in flight.
-            return turn.end(&request.await);
+            return drop(request.await);
         }
     };
-    turn.end(&reply);
     let outcome = if unrefused.load(Ordering::Relaxed) == 0 {
         withdrawal.dismiss();
         Outcome::NotStored(reply)

@@ -36,8 +36,6 @@ pub(super) struct Dispatcher {
     /// Tells the listener which session renewals take.
     renewal_session: watch::Sender<Weak<Connection>>,
     sharing_warnings: LogThrottle,
-    /// What [`Self::publish_transfer`] has last published.
-    excused_until: Option<Instant>,
 }
 
 impl Dispatcher {
@@ -47,7 +45,6 @@ impl Dispatcher {
             entries: ByPurpose::default(),
             renewal_session,
             sharing_warnings: LogThrottle::default(),
-            excused_until: None,
         }
     }
 
@@ -95,7 +92,6 @@ impl Dispatcher {
                 wake_up.at(due);
             }
         }
-        self.publish_transfer(now);
         for entry in self.entries.values() {
             if let Some(timeouts) = entry.session.as_ref().and_then(Session::timeouts) {
                 // Nothing else wakes this task while a reply is arriving.
@@ -119,7 +115,7 @@ impl Dispatcher {
             return;
         };
         if session.notice_download(now) {
-            self.connector.record_reply();
+            self.connector.record_download();
         }
         match rules::expiry(session.progress(now)) {
             Expiry::Keep => {}
@@ -240,18 +236,6 @@ impl Dispatcher {
         };
         if !self.renewal_session.borrow().ptr_eq(&current) {
             self.renewal_session.send_replace(current);
-        }
-    }
-
-    /// Lets the requests for jobs and large results wait for a transfer on their session.
-    fn publish_transfer(&mut self, now: Instant) {
-        let session = self.carrier(Purpose::Jobs).session.as_ref();
-        let excused_until = session.and_then(Session::excused_until);
-        if std::mem::replace(&mut self.excused_until, excused_until) != excused_until
-            && let Some(background) = self.connector.background.get()
-        {
-            let end = excused_until.map(|end| background.clock.now().plus(end.saturating_duration_since(now)));
-            background.transfer_watch.excuse_until(end);
         }
     }
 

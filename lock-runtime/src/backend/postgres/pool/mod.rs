@@ -33,9 +33,9 @@ use super::connector::Connector;
 use super::error::{no_reply, unreadable_reply};
 use super::json;
 use super::statements::Encoded;
+use crate::backend::transfer::TRANSFER_GRACE;
 use crate::backend::{Applied, Away, BackendResult, runtime_ended};
 use crate::background::clock::BootInstant;
-use crate::background::latency::MAX_STALL_TIMEOUT;
 use crate::background::runtime::{Deadline, Elapsed};
 
 pub(super) struct Pool {
@@ -141,18 +141,15 @@ impl PendingReply {
         Err(failure)
     }
 
-    /// Postpones the deadline if a large transfer is ahead of the request, or is its reply. Returns
-    /// false if there is none.
+    /// Postpones the deadline while a large reply is arriving, which may be ahead of the request's
+    /// own. Returns false if there is none.
     fn wait_for_transfer(&mut self) -> bool {
         let runtime = self.deadline.runtime();
-        let left = runtime
-            .transfer_watch
-            .extend(self.deadline.at())
-            .since(runtime.clock.now());
+        let last_seen = BootInstant::from_nanos(self.connector.last_download.load(Ordering::Relaxed));
+        let left = last_seen.plus(TRANSFER_GRACE).since(runtime.clock.now());
         let is_postponed = self.kind.waits_for_transfers() && !left.is_zero() && !runtime.is_stopped();
         if is_postponed {
-            // The transfer may fail long before its time is over.
-            self.deadline = Deadline::after(runtime, left.min(MAX_STALL_TIMEOUT));
+            self.deadline = Deadline::after(runtime, left);
         }
         is_postponed
     }

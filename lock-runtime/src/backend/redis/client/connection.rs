@@ -1,7 +1,7 @@
 //! One connection to a server, with many requests in flight.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,13 +16,12 @@ use super::error::{CLUSTER_NODE, classify, code, no_reply};
 use super::multiplexer::Multiplexer;
 use super::recipient::Reply;
 use super::script::{LuaScript, SentScripts};
-use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, excused_bytes, is_large, transfer_time};
+use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, transfer_time};
 use crate::backend::written::Written;
-use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, REPLY_GRACE, admit};
+use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, admit};
 use crate::background::clock::BootInstant;
-use crate::background::latency::{Latency, MAX_ROUND_TRIP, MIN_STALL_TIMEOUT};
-use crate::background::runtime::{BackgroundRuntime, Deadline};
-use crate::background::transfer_watch::{Mark, TransferWatch};
+use crate::background::latency::{Latency, MIN_STALL_TIMEOUT};
+use crate::background::runtime::Deadline;
 
 /// Limits the acquires in flight, so that renewals and releases never queue behind more than this
 /// many requests.
@@ -54,8 +53,6 @@ pub(crate) struct ConnectionState {
     in_flight: AtomicUsize,
     /// The bytes of the large transfers that have no reply yet.
     uploading: AtomicUsize,
-    /// [`Connection::progress`] when the first of them was sent.
-    progress_before_upload: AtomicU64,
     acquires: Semaphore,
     latency: Latency,
     /// True if no reply has arrived for a while. The connection gets no new requests until a reply
@@ -115,7 +112,6 @@ impl Connection {
             sent_scripts: SentScripts::default(),
             in_flight: AtomicUsize::new(0),
             uploading: AtomicUsize::new(0),
-            progress_before_upload: AtomicU64::new(0),
             acquires: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
             latency: Latency::default(),
             is_stalled: AtomicBool::new(false),
@@ -163,11 +159,6 @@ impl Connection {
         SentAt { time, progress }
     }
 
-    /// Returns true if requests queue up beside the manager's transfers, to whichever server.
-    pub(crate) fn is_congested(&self, runtime: &BackgroundRuntime) -> bool {
-        self.state.latency.get() > MAX_ROUND_TRIP && is_large(runtime.transfer_watch.bytes_in_flight())
-    }
-
     pub(crate) fn record_reply(&self, latency: Duration) {
         self.state.latency.record(latency);
         self.recover();
@@ -213,16 +204,9 @@ impl Connection {
         self.state.sent_scripts.insert(script)
     }
 
-    /// A dead connection is as silent as a slow upload. A greeting ahead of the upload tells them
-    /// apart while there is time for a retry.
-    pub(crate) fn begin_upload(&self, bytes: usize, deadline: &Deadline) -> InFlight<'_> {
-        let state = &self.state;
-        if is_large(bytes) && !self.has_large_transfer() {
-            state.progress_before_upload.store(self.progress(), Ordering::Relaxed);
-            // The reply may be delivered together with that of the upload, so only its bytes count.
-            drop(self.greet(deadline));
-        }
-        InFlight::new(&state.uploading, bytes)
+    /// Keep the guard until the reply. An upload shows no progress, so it explains a silence.
+    pub(crate) fn begin_upload(&self, bytes: usize) -> InFlight<'_> {
+        InFlight::new(&self.state.uploading, bytes)
     }
 
     /// Sends a request whose reply shows that the connection works. HELLO needs no permissions, and
@@ -316,7 +300,7 @@ impl Connection {
     }
 
     /// Resolves when an overdue request should be given up: at its deadline, or once this
-    /// connection is found to be dead. A large transfer that may be under way postpones the
+    /// connection is found to be dead. A large reply that keeps arriving postpones the
     /// deadline. Returns whether the server is silent, or only slow.
     ///
     /// `progress` is the value of [`Self::progress`] when the request was sent.
@@ -327,9 +311,7 @@ impl Connection {
         // up without marking the connection as stalled.
         let runtime = deadline.runtime();
         let clock = runtime.clock;
-        let watch = &runtime.transfer_watch;
-        let mut traffic_since = watch.mark();
-        if clock.now().since(sent) < MIN_STALL_TIMEOUT && self.excused_silence(watch, traffic_since).is_zero() {
+        if clock.now().since(sent) < MIN_STALL_TIMEOUT && self.explained_silence().is_zero() {
             return Away::Silent;
         }
         let mut deadline = deadline.clone();
@@ -339,21 +321,14 @@ impl Connection {
             let before = std::mem::replace(&mut progress, self.progress());
             if progress != before {
                 silent_since = now;
-                traffic_since = watch.mark();
-            } else if now.since(silent_since) >= self.excused_silence(watch, traffic_since)
+            } else if now.since(silent_since) >= self.explained_silence()
                 && !state.is_stalled.swap(true, Ordering::AcqRel)
                 && let Some(connections) = state.connections.upgrade()
             {
                 runtime.spawn(connections.replace_unless_slow(self.clone()));
             }
-            let excused = if self.has_large_transfer() && progress - before >= DOWNLOAD_STEP {
-                TRANSFER_GRACE
-            } else {
-                self.time_for_upload(now.since(silent_since), watch, traffic_since)
-            };
-            if !excused.is_zero() {
-                watch.excuse_at_least_until(now.plus(excused));
-                deadline = Deadline::after(runtime, deadline.left().max(excused));
+            if self.has_large_transfer() && progress - before >= DOWNLOAD_STEP {
+                deadline = Deadline::after(runtime, deadline.left().max(TRANSFER_GRACE));
             }
             let next_check = deadline.within(state.latency.stall_timeout(deadline.left()));
             if next_check.limit(state.dead.cancelled()).await.is_ok() || deadline.left().is_zero() {
@@ -362,34 +337,14 @@ impl Connection {
         }
     }
 
-    /// Returns for how long a healthy server may be silent, beyond its usual latency. `since` is
-    /// the start of that silence.
-    fn excused_silence(&self, watch: &TransferWatch, since: Mark) -> Duration {
-        let upload = transfer_time(watch.with_traffic(self.greeted_upload(), since));
+    /// Returns for how long a healthy server may be silent, because of an upload or a WAIT.
+    fn explained_silence(&self) -> Duration {
+        let upload = transfer_time(self.state.uploading.load(Ordering::Relaxed));
         if self.state.multiplexer.is_blocked() {
             upload + BLOCKING_TIMEOUT * 2
         } else {
             upload
         }
-    }
-
-    /// Returns how much longer requests wait for an upload after `silence`, before they ask again.
-    fn time_for_upload(&self, silence: Duration, watch: &TransferWatch, since: Mark) -> Duration {
-        let bytes = self.greeted_upload();
-        if !is_large(bytes) {
-            return Duration::ZERO;
-        }
-        let needed = transfer_time(watch.with_traffic(excused_bytes(bytes), since)) + REPLY_GRACE;
-        needed.saturating_sub(silence).min(TRANSFER_GRACE)
-    }
-
-    /// Returns the bytes that are being uploaded, or zero while their greeting has no reply.
-    fn greeted_upload(&self) -> usize {
-        let state = &self.state;
-        if self.progress() == state.progress_before_upload.load(Ordering::Relaxed) {
-            return 0;
-        }
-        state.uploading.load(Ordering::Relaxed)
     }
 
     fn command_error(&self, error: RedisError) -> CommandError {

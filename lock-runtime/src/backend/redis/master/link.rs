@@ -155,7 +155,7 @@ impl Link {
     ) -> Result<Value, CommandError> {
         let terms = call.terms();
         let replicas = self.admit(call, deadline).await?;
-        let _uploading = self.connection.begin_upload(call.upload_bytes(), deadline);
+        let _uploading = self.connection.begin_upload(call.upload_bytes());
         let operation = Operation::Commands(commands);
         let sent = self.send_admitted(operation, terms, replicas, call.written.clone(), deadline);
         let is_at_stake = |replies: &Replies| replies.iter().last().is_some_and(call.is_at_stake);
@@ -209,7 +209,7 @@ impl Link {
     /// Call this before a lease may come of a request.
     pub(super) fn prepare_renewals(&self, runtime: &BackgroundRuntime) {
         let may_wait = self.master.observer.view.borrow().may_send_wait();
-        if may_wait || self.connection.is_congested(runtime) {
+        if may_wait {
             self.master.renewals.open_in_background(runtime);
         }
     }

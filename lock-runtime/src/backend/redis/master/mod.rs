@@ -7,7 +7,7 @@
 //! | request | refused without | counts |
 //! | --- | --- | --- |
 //! | renew a lease or a job lease | | always |
-//! | release, also by force; lease, park, start, settle or withdraw a job; sign off; repair a queue; write a schedule's record; raise or draw a fencing token; any read | | unless the master is being replaced |
+//! | release, also by force; lease, park, start, settle or withdraw a job; sign off; write a schedule's record; raise or draw a fencing token; any read | | unless the master is being replaced |
 //! | ask for a key's unfinished jobs | persistence | the same |
 //! | store or fetch a result; `forget`; cancel, retry or purge jobs; acquire for a stored job | | once the replica has it, too |
 //! | acquire; a Redlock vote | `noeviction` | the same |
@@ -48,8 +48,7 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 /// Connects on the first request.
 pub(crate) struct Master {
     main: Connections,
-    /// Opened only if `main` would delay renewals: by a WAIT, which blocks it, or because transfers
-    /// fill the link.
+    /// Opened only if a WAIT may block `main`, and so delay renewals.
     renewals: Connections,
     /// For what would delay all requests behind it: a large transfer, or a test of a late replica.
     slow: Connections,
