@@ -11,6 +11,7 @@ use std::sync::Arc;
 use tokio::task;
 
 use super::Hold;
+use crate::lease::Lease;
 use crate::lease::shield_scope::Scope;
 
 /// A value of a higher layer, whose type this one cannot name.
@@ -32,6 +33,8 @@ tokio::task_local! {
 pub(crate) struct Ambient {
     /// The innermost shield.
     pub(crate) shield: Option<Arc<Scope>>,
+    /// The leases of the calls around a shield whose future goes on without them.
+    pub(crate) outlived: Vec<Lease>,
     pub(crate) is_compensating: bool,
     /// The manager of the worker whose job runs here.
     pub(crate) worker: Option<Erased>,
@@ -101,6 +104,11 @@ impl Captured {
             ambient,
             default_manager: DefaultManager::current(),
         }
+    }
+
+    pub(crate) fn outliving(mut self, callers: Vec<Lease>) -> Self {
+        self.ambient.outlived = callers;
+        self
     }
 
     pub(crate) fn enter<T>(&self, poll: impl FnOnce() -> T) -> T {

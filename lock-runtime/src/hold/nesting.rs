@@ -91,13 +91,8 @@ pub(crate) fn surrounding() -> Vec<Lease> {
 }
 
 /// Like [`surrounding`], with the calls that a shield has outlived.
-#[cfg(feature = "__sqlx")]
 pub(crate) fn callers() -> Vec<Lease> {
-    let mut leases = surrounding();
-    if let Some(shield) = super::ambient::shield() {
-        leases.extend(shield.callers().cloned());
-    }
-    leases
+    [surrounding(), Ambient::read(|ambient| ambient.outlived.clone())].concat()
 }
 
 /// Returns what a call from here counts as, for the shutdown of the manager with this `context`.

@@ -8,15 +8,10 @@ use std::task::{Context, Poll};
 
 use futures_util::task::AtomicWaker;
 
-use super::Lease;
-
 pub(crate) struct Scope {
     /// The scope of the enclosing shield, if shields are nested. Each `ShieldToken` is counted in
     /// its own scope and in all outer ones.
     outer: Option<Arc<Scope>>,
-    /// The leases of the calls around the shield. Its future may outlive those calls.
-    #[cfg_attr(not(feature = "__sqlx"), expect(dead_code, reason = "only a commit asks for them"))]
-    callers: Vec<Lease>,
     tokens: AtomicUsize,
     /// True once the caller has dropped the shield, and the future continues in a task of its own.
     is_detached: AtomicBool,
@@ -25,10 +20,9 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    pub(crate) fn new(outer: Option<Arc<Self>>, callers: Vec<Lease>) -> Arc<Self> {
+    pub(crate) fn new(outer: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(Self {
             outer,
-            callers,
             tokens: AtomicUsize::new(0),
             is_detached: AtomicBool::new(false),
             waker: AtomicWaker::new(),
@@ -53,11 +47,6 @@ impl Scope {
     pub(crate) fn is_finished(&self) -> bool {
         self.with_outer()
             .any(|scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle())
-    }
-
-    #[cfg(feature = "__sqlx")]
-    pub(crate) fn callers(&self) -> impl Iterator<Item = &Lease> {
-        self.with_outer().flat_map(|scope| &scope.callers)
     }
 
     fn with_outer(&self) -> impl Iterator<Item = &Self> {

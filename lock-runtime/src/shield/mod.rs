@@ -134,16 +134,14 @@ impl<F: Future + Send + 'static> Future for Shield<F> {
         let Some(mut future) = this.future.take() else {
             return Poll::Pending;
         };
-        let scope = this
-            .scope
-            .get_or_insert_with(|| Scope::new(ambient::shield(), nesting::surrounding()));
+        let scope = this.scope.get_or_insert_with(|| Scope::new(ambient::shield()));
         let output = inside(scope).enter(|| future.as_mut().poll(context));
         if output.is_pending() {
             this.future = Some(future);
             if this.caller.is_none() && !scope.is_idle() {
                 this.caller = Handle::try_current().ok().map(|runtime| Caller {
                     runtime,
-                    ambient: Captured::here(),
+                    ambient: Captured::here().outliving(nesting::callers()),
                     span: Span::current(),
                     subscriber: dispatcher::get_default(Dispatch::clone),
                 });
