@@ -76,7 +76,10 @@ impl Case {
         let _records = RecordsStop(self);
         self.gate.signal();
         sleep(RUNS_FOR).await;
-        assert!(self.stop != Stop::Panic, "on purpose");
+        if self.stop == Stop::Panic {
+            // The hook of `panic!` may block the other cases while it prints a backtrace.
+            std::panic::resume_unwind(Box::new("on purpose"));
+        }
         pending().await
     }
 
@@ -125,8 +128,9 @@ impl Case {
         let ((), next_began) = tokio::join!(stop, next);
         task.abort();
 
-        let stopped = *self.stopped.get().unwrap();
-        let ran_for = stopped - *self.began.get().unwrap();
+        let began = *self.began.get().unwrap();
+        let stopped = (began + self.max_hold()).min(*self.stopped.get().unwrap());
+        let ran_for = stopped - began;
         let kept = next_began.unwrap() - stopped;
         // On a busy machine, the body notes its end later than the library does.
         assert!(kept >= ran_for.min(RUNS_FOR) / 2, "{name} was kept for {kept:?}");

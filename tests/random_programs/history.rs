@@ -260,6 +260,12 @@ impl History {
         is_disturbed || lock.has("max_hold") || lock.has("renew")
     }
 
+    /// Returns true if the body's call, or one that has led to it, has `once`.
+    pub(crate) fn is_inside_once(&self, body: usize) -> bool {
+        let mut bodies = self.ancestors(self.bodies[body].call).chain([body]);
+        bodies.any(|body| self.call_of(body).once_key().is_some())
+    }
+
     pub(crate) fn is_holding(&self, body: usize) -> bool {
         self.bodies[body].state == BodyState::Running && self.bodies[body].lease.is_held()
     }

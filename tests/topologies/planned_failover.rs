@@ -39,6 +39,10 @@ fn failovers() -> u32 {
 }
 
 async fn fail_over(group: &Arc<SentinelGroup>) {
+    // On a busy machine, the sentinels could find the new master down, and fail back.
+    for sentinel in &group.sentinels {
+        sentinel.cli(&["SENTINEL", "SET", SERVICE, "down-after-milliseconds", "30000"]);
+    }
     let group = Arc::clone(group);
     spawn_blocking(move || group.fail_over_as_planned()).await.unwrap();
 }

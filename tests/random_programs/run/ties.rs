@@ -39,14 +39,14 @@ pub(super) async fn run(replica: &Replica, body: usize, span: TieSpan, work: imp
     work.await;
     if let Some(transaction) = transaction {
         replica.history().commit_is_sent(body);
-        let has_once = replica.history().call_of(body).once_key().is_some();
+        let has_once = replica.history().is_inside_once(body);
         let result = if has_once {
             transaction.commit_without_result().boxed().await
         } else {
             transaction.commit().boxed().await
         };
         let is_refused = format!("{result:?}").contains("commit_with");
-        assert!(!is_refused, "only a body with a `once` of its own needs `commit_with`");
+        assert!(!is_refused, "only a body inside a `once` needs `commit_with`");
         replica.history().commit_returns(body, &result);
     }
 }
