@@ -114,7 +114,7 @@ impl<'a> FirstCall<'a> {
                     // The attempt makes a shutdown wait, so keep that until the lease does it.
                     && let Some(_guards) = self.end_alone(*replied)
                 {
-                    let telemetry = Telemetry::capture(acquirer.context().redact_keys);
+                    let telemetry = Telemetry::capture(acquirer.context().settings.redact_keys);
                     let handle = grant.start_lease(&acquirer.active_leases, options, &telemetry, sent, now);
                     return Break(handle.map(Acquisition::Lease).ok_or_else(|| self.shut_down()));
                 }

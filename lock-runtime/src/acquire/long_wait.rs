@@ -50,7 +50,7 @@ impl Acquirer {
                 .has_warned_since(FunctionWarning::LongWait, function, call_began);
             if !has_warned && admits(FunctionWarning::LongWait) {
                 let index = self.queue_key(call).unwrap_or_default();
-                stuck::long_wait(&keys.all()[index], context.redact_keys, function);
+                stuck::long_wait(&keys.all()[index], context.settings.redact_keys, function);
             }
             pending().await
         };
@@ -59,7 +59,7 @@ impl Acquirer {
             let cycle = self.deadlocks.detect(&self.active_leases, keys).await;
             // The error may become a response, which nobody logs.
             if admits(FunctionWarning::Deadlock) {
-                stuck::deadlock(&cycle.wanted, &cycle.held, context.redact_keys, function);
+                stuck::deadlock(&cycle.wanted, &cycle.held, context.settings.redact_keys, function);
             }
             cycle
         };

@@ -69,10 +69,16 @@ impl Unlocked {
         // Each cause has its own throttle, so that a slow holder hides no outage.
         if self.error.is_conflict() {
             if admits(FunctionWarning::TimedOut) {
-                telemetry::runs_after_timeout(&self.key, context.redact_keys, self.function, self.took, &self.error);
+                telemetry::runs_after_timeout(
+                    &self.key,
+                    context.settings.redact_keys,
+                    self.function,
+                    self.took,
+                    &self.error,
+                );
             }
         } else if admits(FunctionWarning::Unlocked) {
-            telemetry::runs_unlocked(&self.key, context.redact_keys, self.function, &self.error);
+            telemetry::runs_unlocked(&self.key, context.settings.redact_keys, self.function, &self.error);
         }
     }
 }

@@ -10,6 +10,7 @@ use tracing::instrument::WithSubscriber;
 use super::{LockManagerBuilder, namespace};
 use crate::backend::choice::url;
 use crate::backend::net::resolver::Resolver;
+use crate::context::settings::Settings;
 use crate::context::{ManagerContext, default_owner};
 use crate::error::LockError;
 use crate::key::Key;
@@ -49,7 +50,7 @@ impl LockManagerBuilder {
         self.settings.resolver = resolver;
         let invalid = |option, reason: &str| LockError::invalid_option(None, option, reason);
         check_ttl(self.settings.default_ttl).map_err(|reason| invalid("default_ttl", &reason))?;
-        if self.default_wait > Some(MAX_DURATION) {
+        if self.for_manager.default_wait > Some(MAX_DURATION) {
             return Err(invalid(
                 "default_wait",
                 "the duration is longer than 100 years; use a shorter one",
@@ -75,19 +76,13 @@ impl LockManagerBuilder {
             context.bind_to_process();
         }
         context.server = address.fingerprint();
-        context.default_ttl = self.settings.default_ttl;
-        context.credentials = self.settings.credentials;
-        context.default_wait = self.default_wait;
-        context.redact_keys = self.redact_keys;
-        context.hand_off = self.hand_off;
-        if self.redact_keys {
+        context.settings = Settings {
+            default_ttl: self.settings.default_ttl,
+            credentials: self.settings.credentials,
+            ..self.for_manager
+        };
+        if context.settings.redact_keys {
             crate::telemetry::redaction::record_wanted();
-        }
-        context.wait_for_release = self.wait_for_release;
-        context.outage_timeout = self.outage_timeout;
-        #[cfg(feature = "queue")]
-        {
-            context.queue = self.queue;
         }
         Ok(LockManager(Arc::new(ManagerInner::new(context, clock_source))))
     }

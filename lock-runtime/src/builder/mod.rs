@@ -16,6 +16,7 @@ use crate::backend::net::settings::BackendSettings;
 #[cfg(feature = "__simulation")]
 use crate::backend::net::stream::Network;
 use crate::backend::net::tls::Tls;
+use crate::context::settings::Settings;
 #[cfg(doc)]
 use crate::error::LockError;
 #[cfg(doc)]
@@ -39,35 +40,13 @@ use crate::store::LockStore;
 /// # }
 /// ```
 #[must_use = "a builder does nothing until you call `connect` or `connect_lazy`"]
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct LockManagerBuilder {
     address: Option<BackendAddress>,
     pub(crate) settings: BackendSettings,
-    redact_keys: bool,
-    hand_off: bool,
-    wait_for_release: bool,
+    /// Its `default_ttl` and `credentials` are taken from `settings` at the end.
+    for_manager: Settings,
     owner: Option<String>,
-    default_wait: Option<Duration>,
-    outage_timeout: Duration,
-    #[cfg(feature = "queue")]
-    queue: crate::context::job_settings::JobSettings,
-}
-
-impl Default for LockManagerBuilder {
-    fn default() -> Self {
-        Self {
-            address: None,
-            settings: BackendSettings::default(),
-            redact_keys: false,
-            hand_off: true,
-            wait_for_release: false,
-            owner: None,
-            default_wait: None,
-            outage_timeout: Duration::MAX,
-            #[cfg(feature = "queue")]
-            queue: crate::context::job_settings::JobSettings::default(),
-        }
-    }
 }
 
 // Not derived: the URL may contain a password.
@@ -77,7 +56,7 @@ impl std::fmt::Debug for LockManagerBuilder {
             .field("namespace", &self.settings.namespace)
             .field("owner", &self.owner)
             .field("default_ttl", &self.settings.default_ttl)
-            .field("default_wait", &self.default_wait)
+            .field("default_wait", &self.for_manager.default_wait)
             .finish_non_exhaustive()
     }
 }
@@ -338,7 +317,7 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     pub fn wait_for_release(mut self, wait: bool) -> Self {
-        self.wait_for_release = wait;
+        self.for_manager.wait_for_release = wait;
         self
     }
 
@@ -368,7 +347,7 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     pub fn hand_off(mut self, hand_off: bool) -> Self {
-        self.hand_off = hand_off;
+        self.for_manager.hand_off = hand_off;
         self
     }
 
@@ -411,7 +390,7 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     pub fn redact_keys(mut self, redact: bool) -> Self {
-        self.redact_keys = redact;
+        self.for_manager.redact_keys = redact;
         self
     }
 
@@ -432,7 +411,7 @@ impl LockManagerBuilder {
     /// ```
     #[cfg(feature = "queue")]
     pub fn max_jobs(mut self, jobs: u64) -> Self {
-        self.queue.max_jobs = jobs;
+        self.for_manager.queue.max_jobs = jobs;
         self
     }
 
@@ -452,7 +431,7 @@ impl LockManagerBuilder {
     /// ```
     #[cfg(feature = "queue")]
     pub fn max_job_size(mut self, bytes: usize) -> Self {
-        self.queue.max_payload_bytes = bytes;
+        self.for_manager.queue.max_payload_bytes = bytes;
         self
     }
 
@@ -469,7 +448,7 @@ impl LockManagerBuilder {
     /// ```
     #[cfg(feature = "queue")]
     pub fn trace_propagation(mut self, propagation: impl crate::context::job_settings::TracePropagation) -> Self {
-        self.queue.propagation = Some(Arc::new(propagation));
+        self.for_manager.queue.propagation = Some(Arc::new(propagation));
         self
     }
 
@@ -566,7 +545,7 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     pub fn default_wait(mut self, wait: Duration) -> Self {
-        self.default_wait = Some(wait);
+        self.for_manager.default_wait = Some(wait);
         self
     }
 
@@ -593,7 +572,7 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     pub fn outage_timeout(mut self, timeout: Duration) -> Self {
-        self.outage_timeout = timeout;
+        self.for_manager.outage_timeout = timeout;
         self
     }
 }

@@ -3,38 +3,33 @@
 #[cfg(feature = "queue")]
 pub(crate) mod job_settings;
 pub(crate) mod outage;
+pub(crate) mod settings;
 pub(crate) mod shutdown;
 #[cfg(feature = "once")]
 pub(crate) mod transfers;
 pub(crate) mod warnings;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::backend::net::credentials::Credentials;
 use crate::backend::{Backend, Capabilities, Claim, REPLY_GRACE};
 use crate::background::clock::BootInstant;
 use crate::background::fork::Process;
-use crate::background::log_throttle::LogThrottle;
 use crate::background::random::random_id;
 use crate::context::outage::Outages;
 use crate::context::outage::log::OutageLog;
+use crate::context::settings::Settings;
 use crate::context::shutdown::{Shutdown, ShutdownPhase};
 use crate::context::warnings::Warnings;
 use crate::error::LockError;
-use crate::holder::{OpenTie, StoredLock, permits_of, token_of};
+use crate::holder::{StoredLock, permits_of, token_of};
 use crate::key::{Key, Keys, RESERVED_PREFIX};
-use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions};
+use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};
 use crate::sync::Mutex;
 use crate::telemetry::{self, Telemetry};
-
-/// The minimum interval between warnings about the same tied transaction.
-const OPEN_TIE_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of tied transactions that get a warning within one `OPEN_TIE_LOG_INTERVAL`.
-const MAX_LOGGED_TIES: usize = 100;
 
 /// The state that all clones of a manager and its leases share.
 // Every lock call updates the reference count of the `Arc` around this struct. The alignment keeps
@@ -49,35 +44,16 @@ pub(crate) struct ManagerContext {
     pub(crate) namespace: String,
     /// The label that shows operators who holds a lock. It is stored with every owner token.
     pub(crate) owner: Arc<str>,
-    pub(crate) default_ttl: Duration,
-    pub(crate) default_wait: Option<Duration>,
-    /// How long a call may wait for a backend whose requests fail. `Duration::MAX` means no limit.
-    pub(crate) outage_timeout: Duration,
-    /// Whether spans and events show a hash instead of the key.
-    pub(crate) redact_keys: bool,
-    /// Whether leases are handed off to the next waiter in this process, without a request to the
-    /// backend.
-    pub(crate) hand_off: bool,
-    /// Whether every call waits for the reply to its release.
-    pub(crate) wait_for_release: bool,
-    #[cfg(feature = "queue")]
-    pub(crate) queue: job_settings::JobSettings,
+    pub(crate) settings: Settings,
     /// The keys of the periodic jobs that this manager runs.
     pub(crate) schedules: Mutex<HashSet<String>>,
     #[cfg(feature = "once")]
     pub(crate) transfers: transfers::Transfers,
-    /// The callback for logins, if there is one.
-    pub(crate) credentials: Option<Credentials>,
     pub(crate) outages: Outages,
     outage_log: OutageLog,
     pub(crate) warnings: Warnings,
-    pub(crate) late_renewals: Mutex<LogThrottle>,
-    differing_permits: Mutex<LogThrottle>,
     /// The owner tokens of the leases that were acquired for a `LockGuard`.
     pub(crate) guards: Mutex<HashSet<Uuid>>,
-    /// When the last warning about each open tied transaction was logged. The map key is the owner
-    /// token of the transaction's lease.
-    logged_ties: Mutex<HashMap<String, BootInstant>>,
     /// The process that has the manager's threads and connections. Empty until the first starts.
     process: OnceLock<Process>,
     pub(crate) shutdown: Shutdown,
@@ -88,30 +64,19 @@ impl ManagerContext {
         let capabilities = Arc::clone(&backend).capabilities(&namespace);
         Self {
             server: 0,
-            redact_keys: false,
-            hand_off: true,
-            wait_for_release: false,
-            #[cfg(feature = "queue")]
-            queue: job_settings::JobSettings::default(),
+            settings: Settings::default(),
             shutdown: Shutdown::new(capabilities.outbox.tasks().clone()),
             capabilities,
             outages: Outages::new(Arc::clone(&backend)),
             backend,
             namespace,
             owner: owner.into(),
-            default_ttl: DEFAULT_TTL,
-            default_wait: None,
-            outage_timeout: Duration::MAX,
             schedules: Mutex::default(),
             #[cfg(feature = "once")]
             transfers: transfers::Transfers::default(),
-            credentials: None,
             outage_log: OutageLog::default(),
             warnings: Warnings::default(),
-            late_renewals: Mutex::default(),
-            differing_permits: Mutex::default(),
             guards: Mutex::default(),
-            logged_ties: Mutex::default(),
             process: OnceLock::new(),
         }
     }
@@ -134,7 +99,7 @@ impl ManagerContext {
 
     /// Returns the longest time that a call may wait for one request and its retries.
     pub(crate) fn request_limit(&self) -> Duration {
-        self.outage_timeout.saturating_add(REPLY_GRACE)
+        self.settings.outage_timeout.saturating_add(REPLY_GRACE)
     }
 
     pub(crate) fn new_claim(&self, keys: Keys, options: &ResolvedOptions) -> Claim {
@@ -164,15 +129,15 @@ impl ManagerContext {
         if let LockMode::Permits(own) = options.mode
             && let Some(theirs) = permits_of(&holder.value)
             && theirs != own
-            && self.differing_permits.lock().is_due(now)
+            && self.warnings.differing_permits.lock().is_due(now)
         {
-            telemetry::permits_differ(key, self.redact_keys, own, theirs);
+            telemetry::permits_differ(key, self.settings.redact_keys, own, theirs);
         }
         // The caller may be blocked by its own tied transaction. A call that does not wait warns at
         // once, because it will not poll again after the tie's grace period.
         if let Some(tie) = &holder.tie
             && (tie.grace_left().is_none() || (options.wait.holder.is_none() && tie.owner() == &*self.owner))
-            && self.must_report_tie(now, tie)
+            && self.warnings.admit_tie(token_of(&tie.value), now)
         {
             telemetry.blocked_by_tie(key, tie);
         }
@@ -182,23 +147,13 @@ impl ManagerContext {
         Uuid::try_parse(token_of(&holder.value)).is_ok_and(|token| self.guards.lock().contains(&token))
     }
 
-    fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {
-        let token = token_of(&tie.value);
-        let mut logged = self.logged_ties.lock();
-        logged.retain(|_, at| now.since(*at) < OPEN_TIE_LOG_INTERVAL);
-        let is_due = logged.len() < MAX_LOGGED_TIES && !logged.contains_key(token);
-        if is_due {
-            logged.insert(token.to_owned(), now);
-        }
-        is_due
-    }
-
     pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
-        let mut resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
-        resolved.lease.may_return_early &= !self.wait_for_release;
+        let settings = &self.settings;
+        let mut resolved = ResolvedOptions::new(options, settings.default_ttl, settings.default_wait, key)?;
+        resolved.lease.may_return_early &= !settings.wait_for_release;
         resolved.is_in_process = self.capabilities.is_in_process;
         if !options.properties().is_supervised {
-            resolved.wait.outage = self.outage_timeout;
+            resolved.wait.outage = settings.outage_timeout;
         }
         if resolved.mode == LockMode::Permits(1) && !self.capabilities.has_shared_holders {
             resolved.mode = LockMode::Exclusive;

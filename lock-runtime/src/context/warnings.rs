@@ -5,13 +5,17 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::background::clock::{BootInstant, Clock};
+use crate::background::log_throttle::LogThrottle;
 use crate::sync::Mutex;
 
 /// How many warnings of one kind may be logged at once.
 const BURST: u32 = 3;
 /// After a burst, one more warning is allowed per interval.
 const INTERVAL: Duration = Duration::from_secs(20);
-const FUNCTION_INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two warnings about one function, or about one tied transaction.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// How many tied transactions get a warning within that time.
+const MAX_LOGGED_TIES: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Warning {
@@ -60,6 +64,10 @@ pub(crate) struct Warnings {
     buckets: Mutex<HashMap<Warning, Bucket>>,
     /// The earliest time of each function's next warning.
     next_for_function: Mutex<HashMap<(FunctionWarning, &'static str), BootInstant>>,
+    /// When the last warning about each open tied transaction was logged, by its owner token.
+    logged_ties: Mutex<HashMap<String, BootInstant>>,
+    pub(crate) late_renewals: Mutex<LogThrottle>,
+    pub(super) differing_permits: Mutex<LogThrottle>,
 }
 
 struct Bucket {
@@ -76,7 +84,7 @@ impl Warnings {
         let next = all.entry((kind, function)).or_insert(now);
         let is_due = now >= *next;
         if is_due {
-            *next = now.plus(FUNCTION_INTERVAL);
+            *next = now.plus(REPEAT_INTERVAL);
         }
         is_due
     }
@@ -85,7 +93,18 @@ impl Warnings {
     pub(crate) fn has_warned_since(&self, kind: FunctionWarning, function: &'static str, time: BootInstant) -> bool {
         let all = self.next_for_function.lock();
         all.get(&(kind, function))
-            .is_some_and(|next| next.minus(FUNCTION_INTERVAL) >= time)
+            .is_some_and(|next| next.minus(REPEAT_INTERVAL) >= time)
+    }
+
+    /// Returns true if a warning about the tied transaction of this owner token may be logged.
+    pub(super) fn admit_tie(&self, token: &str, now: BootInstant) -> bool {
+        let mut logged = self.logged_ties.lock();
+        logged.retain(|_, at| now.since(*at) < REPEAT_INTERVAL);
+        let is_due = logged.len() < MAX_LOGGED_TIES && !logged.contains_key(token);
+        if is_due {
+            logged.insert(token.to_owned(), now);
+        }
+        is_due
     }
 
     /// Returns `None` if the warning must not be logged. Otherwise returns how many of its kind

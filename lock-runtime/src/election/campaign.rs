@@ -288,7 +288,11 @@ impl Campaign {
                         drop(self.step_down());
                     }
                     Err(LockError::ShutDown { .. }) => return,
-                    Err(error) => candidate.back_off(&shown_error(&error, self.context.redact_keys)).await,
+                    Err(error) => {
+                        candidate
+                            .back_off(&shown_error(&error, self.context.settings.redact_keys))
+                            .await
+                    }
                 }
             }
         };

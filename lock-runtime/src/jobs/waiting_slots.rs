@@ -38,7 +38,7 @@ pub(super) async fn watch(client: &JobClient) -> Infallible {
     if worker.add(&key) >= worker.concurrency
         && context.warnings.admit_for(FunctionWarning::AllSlotsWait, function, now)
     {
-        stuck::all_slots_wait(&key, context.redact_keys, function);
+        stuck::all_slots_wait(&key, context.settings.redact_keys, function);
     }
     pending().await
 }

@@ -63,7 +63,7 @@ impl LockManager {
             return Ok(());
         };
         // JSON does not tell a struct from a map, so this may be the key of a former map.
-        let name = unless_redacted(&name, self.0.context.redact_keys).to_owned();
+        let name = unless_redacted(&name, self.0.context.settings.redact_keys).to_owned();
         Err(unreadable(value.key.clone(), RenamedField(name).into()))
     }
 

@@ -71,7 +71,7 @@ impl Candidate {
     /// Logs a failed request with rate limiting, and waits before the next one.
     pub(crate) async fn back_off(&mut self, reason: &str) {
         if let Some(suppressed) = self.context().warnings.admit(Warning::CandidateRefused) {
-            telemetry::candidate_refused(self.key(), self.context().redact_keys, reason, suppressed);
+            telemetry::candidate_refused(self.key(), self.context().settings.redact_keys, reason, suppressed);
         }
         self.background.sleep(self.delays.next()).await;
     }

@@ -473,7 +473,7 @@ impl ManagerInner {
                 if matches!(error, LockError::ShutDown { .. }) && !options.lease.properties().is_supervised {
                     refusals::record(&self.context);
                 }
-                telemetry::conflict(error, self.context.redact_keys);
+                telemetry::conflict(error, self.context.settings.redact_keys);
                 if on_conflict.runs_unlocked(error)
                     && let Some(unlocked) = Unlocked::after_conflict(&acquirer, options, error)
                 {

@@ -92,7 +92,7 @@ where
     F: Future<Output = Result<(), E>>,
     E: Into<Box<dyn Error + Send + Sync>>,
 {
-    let redact = schedule.manager.0.context.redact_keys;
+    let redact = schedule.manager.0.context.settings.redact_keys;
     let ended = match Replica::new(schedule, ticks) {
         Ok(replica) => replica.run(job).await,
         Err(error) => Err(error),

@@ -100,7 +100,7 @@ impl Recorder {
             ticks,
             max_attempts,
             retry_delay,
-            ttl: options.ttl.unwrap_or(context.default_ttl),
+            ttl: options.ttl.unwrap_or(context.settings.default_ttl),
             started: candidate.background.clock.now(),
             started_ms: None,
             period: Duration::ZERO,
@@ -140,7 +140,7 @@ impl Recorder {
         if let Some(ahead) = time_ahead
             && self.clock_warnings.is_due(self.now())
         {
-            telemetry::tick_in_future(&self.key, self.context.redact_keys, millis(ahead));
+            telemetry::tick_in_future(&self.key, self.context.settings.redact_keys, millis(ahead));
         }
         let is_paused = records.success.as_ref().is_some_and(|success| success.number > now_ms);
         let next = if is_paused {
@@ -203,7 +203,7 @@ impl Recorder {
         if stored.text != own {
             if !self.has_reported_difference {
                 self.has_reported_difference = true;
-                telemetry::schedule_differs(&self.key, self.context.redact_keys, &own, &stored.text);
+                telemetry::schedule_differs(&self.key, self.context.settings.redact_keys, &own, &stored.text);
             }
             // The server would ignore a record with a smaller number.
             self.write_definition(own, started_ms.max(stored.number)).await?;
@@ -232,7 +232,7 @@ impl Recorder {
         if first_missed_ms < tick_ms
             && let Some(suppressed) = self.context.warnings.admit(Warning::TicksSkipped)
         {
-            let redact = self.context.redact_keys;
+            let redact = self.context.settings.redact_keys;
             telemetry::ticks_skipped(&self.key, redact, first_missed_ms, tick_ms, suppressed);
         }
         attempt.begin(tick_ms);
@@ -275,7 +275,7 @@ impl Recorder {
         if let Err(failure) = self.write_and_release(record, self.ttl.max(REPLY_TIMEOUT), hold).await
             && let Some(suppressed) = self.context.warnings.admit(Warning::SuccessNotRecorded)
         {
-            let redact = self.context.redact_keys;
+            let redact = self.context.settings.redact_keys;
             telemetry::success_not_recorded(&self.key, redact, tick_ms, &failure.reason, suppressed);
         }
     }
@@ -316,7 +316,7 @@ impl Recorder {
         if let Some(suppressed) = self.context.warnings.admit(Warning::RunFailed) {
             telemetry::periodic_run_failed(
                 &self.key,
-                self.context.redact_keys,
+                self.context.settings.redact_keys,
                 attempt.tick_ms,
                 attempt.count,
                 &attempt.error,
@@ -327,7 +327,7 @@ impl Recorder {
 
     /// The last failure of a tick has no rate limit.
     fn log_last_failure(&self, attempt: &Attempt) {
-        let redact = self.context.redact_keys;
+        let redact = self.context.settings.redact_keys;
         telemetry::tick_failed(&self.key, redact, attempt.tick_ms, attempt.count, &attempt.error);
     }
 

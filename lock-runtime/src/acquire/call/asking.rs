@@ -55,7 +55,7 @@ impl AcquireCall<'_> {
             .map(|queue| self.next_position(&outgoing.claim, queue, sent));
         self.skip_wait_for_long_outage(sent);
         if self.limits.is_in_second_attempt()
-            && let Some(credentials) = &self.acquirer.context().credentials
+            && let Some(credentials) = &self.acquirer.context().settings.credentials
         {
             credentials.distrust_running_call();
         }
@@ -144,11 +144,11 @@ impl AcquireCall<'_> {
         let position_ttl = POSITION_TTL + Duration::from_secs((self.latency() * 2).as_secs());
         // Only the call's own request checks its other keys, and looks for a cached result.
         let must_ask = self.keys.are_several() || self.options.accepts_result;
-        let may_hand_off = !must_ask && claim.is_plain() && context.hand_off;
+        let may_hand_off = !must_ask && claim.is_plain() && context.settings.hand_off;
         // A direct grant counts from the last poll, which only a renewal makes up for. And a waiter
         // that is frozen must not keep the lock for `hold_at_least`.
         let accepts_grant =
-            !must_ask && context.hand_off && lease.renew_every.is_some() && lease.hold_at_least.is_none();
+            !must_ask && context.settings.hand_off && lease.renew_every.is_some() && lease.hold_at_least.is_none();
         let waits_for = self.contended.waits_for(self.keys);
         // A call that reserves free keys must show that it is alive.
         let reserves = self.keys.are_several() && waits_for == WaitsFor::All;

@@ -197,7 +197,7 @@ impl<'a> AcquireCall<'a> {
             acquirer,
             keys,
             options,
-            telemetry: Telemetry::capture(acquirer.context().redact_keys),
+            telemetry: Telemetry::capture(acquirer.context().settings.redact_keys),
             id: 0,
             changed: Arc::default(),
             limits: TimeLimits::new(options, started),

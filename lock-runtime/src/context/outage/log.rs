@@ -76,8 +76,8 @@ impl ManagerContext {
             }
             (since, std::mem::replace(&mut state.is_logged, true))
         };
-        let reason = shown_reason(reason, key, self.redact_keys);
-        let key = key.map(|key| display(shown(key, self.redact_keys)));
+        let reason = shown_reason(reason, key, self.settings.redact_keys);
+        let key = key.map(|key| display(shown(key, self.settings.redact_keys)));
         let held_leases = self.shutdown.held_leases();
         let failing_leases = log.failing(FailingOperation::Lease);
         let acquires = log.failing(FailingOperation::Acquire);

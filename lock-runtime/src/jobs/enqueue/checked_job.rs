@@ -45,7 +45,7 @@ impl CheckedJob {
 }
 
 pub(super) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(Key, NewJob), LockError> {
-    let settings = &context.queue;
+    let settings = &context.settings.queue;
     let key = call.key;
     let function = call.function;
     let arguments = call.arguments.0.map_err(|unstorable| LockError::Unstorable {

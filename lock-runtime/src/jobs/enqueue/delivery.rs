@@ -152,5 +152,5 @@ fn is_refusal(reply: &BackendResult<EnqueueReply>) -> bool {
 }
 
 fn log_stored(context: &ManagerContext, Origin { id, key, function }: &Origin) {
-    debug!(key = %shown(key, context.redact_keys), function = function.path, job_id = %id, "job enqueued");
+    debug!(key = %shown(key, context.settings.redact_keys), function = function.path, job_id = %id, "job enqueued");
 }

@@ -68,7 +68,7 @@ fn withdrawn(origins: &[Origin]) -> impl DoubleEndedIterator<Item = &Origin> {
 
 fn log_not_withdrawn(context: &ManagerContext, Origin { id, key, function }: &Origin, reason: &str) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobNotWithdrawn) {
-        let key = shown(key, context.redact_keys);
+        let key = shown(key, context.settings.redact_keys);
         warn!(function = function.path, job_id = %id, %key, reason, suppressed, "could not remove a job from the queue \
             after a failed or cancelled enqueue; the job may still run");
     }

@@ -39,7 +39,7 @@ macro_rules! log_job {
             $level!(
                 function = Payload::decode(&$job.payload).ok().map(|payload| payload.function),
                 job_id = %$job.id,
-                key = %shown(&Key::from($job.group.as_str()), $context.redact_keys),
+                key = %shown(&Key::from($job.group.as_str()), $context.settings.redact_keys),
                 $($rest)+
             );
         }
@@ -51,14 +51,14 @@ macro_rules! log_job {
 fn job_span(context: &ManagerContext, job_id: Uuid, key: &str, payload: Option<&Payload>) -> Span {
     let span = info_span!(
         "job",
-        key = %shown(&Key::from(key), context.redact_keys),
+        key = %shown(&Key::from(key), context.settings.redact_keys),
         function = payload.map(|payload| payload.function.as_str()),
         job_id = %job_id,
         attempt = Empty,
         age_ms = Empty,
         outcome = Empty,
     );
-    if let Some(propagation) = &context.queue.propagation
+    if let Some(propagation) = &context.settings.queue.propagation
         && let Some(payload) = payload
         && !payload.trace.is_empty()
     {
@@ -80,7 +80,7 @@ pub(super) fn other_key(context: &ManagerContext, job: &LeasedJob, computed: &Ke
             warn,
             context,
             job,
-            computed = %shown(computed, context.redact_keys),
+            computed = %shown(computed, context.settings.redact_keys),
             suppressed,
             "the worker computed another key for this job, which runs under the key that it was enqueued with; \
              compute the key from the function's arguments alone"
@@ -97,7 +97,7 @@ pub(super) fn run_settled(
     context: &ManagerContext,
 ) {
     let job_id = job.id;
-    let shown_error = |error| unless_redacted(error, context.redact_keys);
+    let shown_error = |error| unless_redacted(error, context.settings.redact_keys);
     let outcome = match (settled, result) {
         (SettleReply::NotLeased, JobResult::Done) => {
             debug!(%job_id, "job done, but this worker no longer held the job lease");
@@ -191,7 +191,7 @@ pub(super) fn run_settled(
 
 pub(super) fn failed_in_shutdown(context: &ManagerContext, job: &LeasedJob, error: &str) {
     if let Some(suppressed) = context.warnings.admit(Warning::JobFailed) {
-        let error = unless_redacted(error, context.redact_keys);
+        let error = unless_redacted(error, context.settings.redact_keys);
         log_job!(
             warn,
             context,
@@ -224,7 +224,7 @@ pub(super) fn lower_lock_busy(context: &ManagerContext, job: &LeasedJob, keys: &
     {
         let job_key = Key::from(&job.group);
         let job_id = (!has_span()).then_some(tracing::field::display(job.id));
-        let redact = context.redact_keys;
+        let redact = context.settings.redact_keys;
         let keys: Vec<_> = keys.iter().map(|key| shown(key, redact).to_string()).collect();
         warn!(
             target: TARGET, function, job_id, key = %keys.join(", "), job_key = %shown(&job_key, redact),
@@ -270,7 +270,7 @@ pub(super) fn state_missing(missing: &str) {
 
 /// Warns that this worker cannot run a job. Called once per function.
 pub(super) fn unsupported(context: &ManagerContext, job: &LeasedJob, reason: &str) {
-    let reason = unless_redacted(reason, context.redact_keys);
+    let reason = unless_redacted(reason, context.settings.redact_keys);
     log_job!(
         warn,
         context,

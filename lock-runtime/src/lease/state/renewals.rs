@@ -91,7 +91,7 @@ impl LeaseInner {
             return false;
         };
         let late = now.since(due);
-        if late > self.options.ttl / 10 && self.context.late_renewals.lock().is_due(now) {
+        if late > self.options.ttl / 10 && self.context.warnings.late_renewals.lock().is_due(now) {
             let held = self.context.shutdown.held_leases();
             self.telemetry.renewal_late(self.key(), late, held);
         }
