@@ -5,8 +5,8 @@ use lock_runtime::jobs::JobState;
 use lock_runtime::{LockError, LockManager};
 use lock_tests::common::LONG;
 use lock_tests::{
-    Backend, Fixture, Proxy, SOON, Server, TIMEOUT, Topology, each_backend, eventually, on_each_server, poll_until,
-    within,
+    Backend, Fixture, Proxy, RedisServer, SOON, Server, TIMEOUT, Topology, each_backend, eventually, on_each_server,
+    poll_until, within,
 };
 
 use crate::functions::{rebuild, ship};
@@ -57,6 +57,27 @@ async fn equal_calls_share_one_job_across_batches() {
         assert_eq!(counts(locks).await, [1, 0, 0, 0]);
     })
     .await;
+}
+
+/// That is the limit of ElastiCache Serverless.
+#[tokio::test]
+async fn full_batch_has_at_most_3_999_arguments() {
+    let server = RedisServer::start();
+    server.cli(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
+    server.cli(&["CONFIG", "SET", "slowlog-max-len", "100000"]);
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let shop = Shop::new(&locks);
+    locks.queue().enqueue_all(orders(&shop, 1_000)).await.unwrap();
+    // The log shows 31 arguments of a command, and counts the others.
+    let log = server.cli(&["SLOWLOG", "GET", "100000"]);
+    let count = |line: &str| {
+        line.strip_prefix("... (")?
+            .strip_suffix(" more arguments)")?
+            .parse()
+            .ok()
+    };
+    let longest = log.lines().filter_map(count).map(|more: usize| 31 + more).max();
+    assert!(matches!(longest, Some(1_000..=3_999)), "{longest:?}");
 }
 
 #[tokio::test]

@@ -1,26 +1,26 @@
 -- Enqueues a batch of jobs: all, or none. ARGV: the queue's size limit, the id of the batch's
--- representative, and then the fields of each job.
+-- representative, and then for each job its short fields, its group and its payload.
 --
 -- Returns {FULL, number of jobs}, or {STORED} followed by two ids for each call that is coalesced:
 -- its own, and that of its job.
 local FULL = 0
 local STORED = 1
-local FIELDS = 8
 
 local limit = tonumber(ARGV[1])
 local representative = ARGV[2]
 local batch = {}
-for i = 3, #ARGV, FIELDS do
+for i = 3, #ARGV, 3 do
+  local id, delay, attempts, after, at, digest = string.match(ARGV[i], '^(%S+) (%d+) (%d+) (%d+) (%d+) (.*)')
   batch[#batch + 1] = {
-    id = ARGV[i],
+    id = id,
     group = ARGV[i + 1],
     payload = ARGV[i + 2],
-    delay = tonumber(ARGV[i + 3]),
-    attempts = tonumber(ARGV[i + 4]),
+    delay = tonumber(delay),
+    attempts = tonumber(attempts),
     -- The two fields of `DueTime`.
-    after = tonumber(ARGV[i + 5]),
-    at = tonumber(ARGV[i + 6]),
-    digest = ARGV[i + 7] ~= '' and ARGV[i + 7] or nil,
+    after = tonumber(after),
+    at = tonumber(at),
+    digest = digest ~= '' and digest or nil,
   }
 end
 

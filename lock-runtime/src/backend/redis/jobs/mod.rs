@@ -157,16 +157,13 @@ impl JobBackend for RedisJobBackend {
 
     fn enqueue(&self, batch: &[NewJob], timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
         let whole = representative(batch).map(|job| (job.limit.min(MAX_COUNT), job.id.to_string()));
+        // ElastiCache Serverless takes at most 3,999 arguments, so a job has only three.
         let jobs = batch.iter().map(|job| {
-            let call = (job.id.to_string(), &job.group, &job.payload);
-            let retries = (millis(job.delay), job.max_attempts);
-            (
-                call,
-                retries,
-                job.due.after_ms,
-                job.due.at_ms,
-                job.digest.as_deref().unwrap_or_default(),
-            )
+            let (id, attempts, delay) = (job.id, job.max_attempts, millis(job.delay));
+            let (after, at) = (job.due.after_ms, job.due.at_ms);
+            let digest = job.digest.as_deref().unwrap_or_default();
+            let fields = format!("{id} {delay} {attempts} {after} {at} {digest}");
+            (fields, &job.group, &job.payload)
         });
         let script = self.call(&ENQUEUE).arg(whole).args(jobs);
         let script = script.transferring(batch.iter().map(NewJob::bytes).sum());
