@@ -46,11 +46,11 @@ impl RedisBackend {
                     ttl_ms: millis(request.ttl),
                     stream: &stream,
                 };
-                link.post(set, terms, None, granted_by_set, post);
+                link.post(set, terms, None, success, post);
             });
         } else {
             let script = link.command_for(self.acquire_script(claim, request));
-            link.post(Operation::Commands(&script), terms, None, granted_by_script, post);
+            link.post(Operation::Commands(&script), terms, None, success, post);
         }
     }
 
@@ -110,14 +110,14 @@ impl RedisBackend {
         let connection = link.connection();
         let permit = connection.admit_posted();
         *in_flight = InFlight::Request(link.clone());
-        let is_set = self.may_set(claim, request, &link);
-        let read = if is_set { granted_by_set } else { granted_by_script };
         let stream = self.fence_stream(claim.name());
         let terms = terms_of(request, &stream);
-        let is_granted = |replies: &Replies| read(replies).is_some();
+        let is_granted = |replies: &Replies| success(replies).is_some();
         let replies = self.0.topology.receive(posted, terms, is_granted, deadline).await?;
+        // A SET has three replies, and a script has one.
+        let is_set = replies.get(1).is_some();
         let may_hold_lock = is_set && matches!(replies.get(0), Some(Value::Nil));
-        if let Some(Success::Acquired(acquired)) = read(&replies) {
+        if let Some(Success::Acquired(acquired)) = success(&replies) {
             return Ok(acquired);
         }
         let has_time = request.max_wait > deadline.runtime().latency.at_least(SHORT_WAIT);
@@ -307,18 +307,11 @@ fn terms_of<'a>(request: &AcquireRequest, stream: &'a str) -> Terms<'a> {
     }
 }
 
-fn granted_by_set(replies: &Replies) -> Option<Success> {
-    match (replies.get(0)?, replies.get(1)?) {
-        (Value::Nil, fence @ Value::Int(_)) => {
-            let fences = Fences::one(reply::fence(fence).ok()?);
-            Some(Success::Acquired(Acquired::granted(fences)))
-        }
-        _ => None,
-    }
-}
-
-fn granted_by_script(replies: &Replies) -> Option<Success> {
-    let reply = replies.get(0).filter(|reply| reply::is_granted_or_cached(reply))?;
-    let acquired = reply::acquired(reply, 1).ok()??;
+fn success(replies: &Replies) -> Option<Success> {
+    let acquired = match (replies.get(0)?, replies.get(1)) {
+        (Value::Nil, Some(fence @ Value::Int(_))) => Acquired::granted(Fences::one(reply::fence(fence).ok()?)),
+        (reply, None) if reply::is_granted_or_cached(reply) => reply::acquired(reply, 1).ok()??,
+        _ => return None,
+    };
     (!matches!(acquired, Acquired::LargeResult { .. })).then_some(Success::Acquired(acquired))
 }
