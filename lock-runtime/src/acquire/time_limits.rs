@@ -34,6 +34,16 @@ pub(super) fn second_attempt_timeout(latency: Duration) -> Duration {
     Duration::from_millis(1_500).max(latency.min(MAX_ROUND_TRIP) * 10)
 }
 
+/// Returns from when on a body may run without its lock, if its server counts as away `from` a time
+/// on. `last` is how its last request has failed, and its second attempt `ends` then.
+fn unlocked_from(from: BootInstant, last: Away, ends: BootInstant, latency: Duration) -> BootInstant {
+    if is_prompt(last) {
+        return from;
+    }
+    // After a timeout, the next request may still reach the server on a new connection.
+    from.max(ends.minus(latency.clamp(MIN_STALL_TIMEOUT, MAX_ROUND_TRIP)))
+}
+
 /// The two limits of a call.
 ///
 /// It waits for a *holder* until its deadline, which moves only behind a lock that its own manager
@@ -293,22 +303,14 @@ impl TimeLimits {
             },
         }
         self.failing_since.get_or_insert(timing.sent);
-        let used = timing.replied.since(self.second_attempt.unwrap_or(timing.replied));
-        let period = second_attempt_timeout(latency);
-        let left = match from {
-            // After a timeout, the next request may still reach the server on a new connection.
-            Some(from) if from <= timing.replied => {
-                let shortest_request = latency.clamp(MIN_STALL_TIMEOUT, MAX_ROUND_TRIP);
-                if is_prompt(away) || used + shortest_request >= period {
-                    return AfterFailure::RunUnlocked;
-                }
-                period - used - shortest_request
-            }
-            Some(from) => from
-                .since(timing.replied)
-                .min((period + REPLY_GRACE).saturating_sub(used)),
-            None => period.saturating_sub(used),
+        let began = self.second_attempt.unwrap_or(timing.replied);
+        let ends = began.plus(second_attempt_timeout(latency));
+        let give_up_at = match from.map(|from| unlocked_from(from, away, ends, latency)) {
+            Some(from) if from <= timing.replied => return AfterFailure::RunUnlocked,
+            Some(from) => from.min(ends.plus(REPLY_GRACE)),
+            None => ends,
         };
+        let left = give_up_at.since(timing.replied);
         if left.is_zero() {
             return AfterFailure::ReturnFailure;
         }
