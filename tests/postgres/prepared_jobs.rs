@@ -283,7 +283,7 @@ async fn many_jobs_of_one_key_hold_up_no_other_key() {
 async fn array_of_jobs_runs_in_its_order_only_if_it_commits() {
     each_way(async |fixture| {
         let (locks, sent) = (fixture.manager(), Sent::default());
-        let texts: Vec<_> = (0..40).map(|number| format!("\"{number}\\\0")).collect();
+        let texts: Vec<_> = (0..201).map(|number| format!("\"{number}\\\0")).collect();
         let mut last = None;
         for end in ["ROLLBACK", "COMMIT"] {
             let prepare = |text: &String| PreparedJob::new(send(locks, &sent, 1, text.clone())).unwrap();

@@ -111,7 +111,7 @@ async fn upgrade_removes_only_what_served_older_clients() {
     );
     connect(&database.url()).await;
     let query = |query| database.sql(&format!("SET search_path = distributed_lock; {query}"));
-    assert_eq!(query("SELECT oldest_client FROM version"), "37");
+    assert_eq!(query("SELECT oldest_client FROM version"), "41");
     assert_eq!(query("SELECT to_regprocedure('run(text)'), added_by_operator()"), "|7");
     assert_eq!(query("SELECT key FROM expiring_value ORDER BY key"), "new\nother");
 }

@@ -499,7 +499,7 @@ BEGIN
     END LOOP;
   END IF;
   IF cached IS NOT NULL THEN
-    RETURN jsonb_build_object('cached', true, 'bytes', octet_length(cached), 'result',
+    RETURN jsonb_build_object('bytes', octet_length(cached), 'result',
       CASE WHEN octet_length(cached) <= (request->'max_result_len')::numeric THEN cached END);
   ELSIF refusals <> '[]' THEN
     RETURN jsonb_build_object('refusals', refusals, 'had_position', had_position, 'request_number',
