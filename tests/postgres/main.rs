@@ -11,6 +11,7 @@
 mod commits;
 mod connecting;
 mod copies;
+mod false_alarms;
 mod full_server;
 mod hand_off;
 mod horizons;

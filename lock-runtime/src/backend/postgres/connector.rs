@@ -87,10 +87,7 @@ impl Connector {
 
     pub(super) async fn connect(&self) -> BackendResult<Connection> {
         match self.log_in().await {
-            Ok(connection) => {
-                self.hosts.record_answer(None);
-                Ok(connection)
-            }
+            Ok(connection) => Ok(connection),
             Err(failure) if failure.away == Away::Silent => Err(self.hosts.explain_timeout(failure)),
             Err(failure) => {
                 self.hosts.record_answer(Some(&failure));

@@ -19,9 +19,9 @@ use crate::sync::Mutex;
 /// longer if the former primary hangs.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For how long a refused login explains the timeouts of later ones. By default, PgBouncer 1.18
-/// lets logins wait for 15 s after a refusal (`server_login_retry`).
-const MISTAKE_MEMORY: Duration = Duration::from_secs(30);
+/// For how long an answer explains later timeouts. By default, PgBouncer 1.18 lets logins wait for
+/// 15 s after a refusal (`server_login_retry`).
+const ANSWER_MEMORY: Duration = Duration::from_secs(30);
 
 const FAILOVER_ADVICE: &str = "; during a failover, this lasts until a standby is promoted";
 
@@ -34,8 +34,9 @@ pub(super) struct Hosts {
     /// For each endpoint, why it has given no connection. Empty once a primary has answered. It is
     /// shared, because a login to a host that hangs outlasts the callers that need the reasons.
     reasons: Mutex<Vec<String>>,
-    /// When and why the last login that got an answer has failed, if that was no outage.
-    last_mistake: Mutex<Option<(Instant, String)>>,
+    /// When and why a server that is there has last held up a login or a lock request, unless a
+    /// lock request has succeeded since.
+    last_obstacle: Mutex<Option<(Instant, BackendError)>>,
 }
 
 #[derive(Default)]
@@ -141,21 +142,20 @@ impl Hosts {
         self.primary.lock().listener = Some(connection.handle());
     }
 
-    /// Records how a login has ended that did not time out. `failure` is `None` after a success.
+    /// Records an answer to a login or a lock request. `failure` is `None` after a success.
     pub(super) fn record_answer(&self, failure: Option<&BackendError>) {
-        *self.last_mistake.lock() = match failure {
-            Some(failure) if !failure.is_away() => Some((Instant::now(), failure.reason.clone())),
-            Some(_) | None => None,
-        };
+        let obstacle = failure.filter(|failure| !failure.is_away());
+        *self.last_obstacle.lock() = obstacle.map(|failure| (Instant::now(), failure.without_source()));
     }
 
-    /// Blames the timeout of a login, or of a request behind one, on a recent mistake.
+    /// Blames a timeout on a recent obstacle, such as a wrong password or a locked table. It is
+    /// then no outage.
     pub(super) fn explain_timeout(&self, mut failure: BackendError) -> BackendError {
-        if let Some((answered, mistake)) = self.last_mistake.lock().clone()
-            && answered.elapsed() < MISTAKE_MEMORY
+        if let Some((answered, obstacle)) = &*self.last_obstacle.lock()
+            && answered.elapsed() < ANSWER_MEMORY
         {
-            failure.away = Away::No;
-            failure.reason = mistake;
+            failure.away = obstacle.away;
+            failure.reason.clone_from(&obstacle.reason);
         }
         failure
     }
@@ -216,12 +216,20 @@ impl Hosts {
         if is_known(&first) {
             return Ok(first);
         }
+        let reason = "a primary has answered, but the login waits for the other hosts in the URL; try again";
+        self.record_answer(Some(&BackendError::transient(Away::Slow, reason)));
         let deadline = Instant::now() + SECOND_PRIMARY_TIMEOUT;
-        while let Ok(Some((_, answer))) = timeout_at(deadline, answers.next()).await {
+        while let Ok(answer) = timeout_at(deadline, answers.next()).await {
             match answer {
-                Ok(second) if is_known(&second) => return Ok(second),
-                Ok(second) if second.server_start != first.server_start => return Err(two_primaries(&first, &second)),
-                Ok(_) | Err(_) => {}
+                Some((_, Ok(second))) if is_known(&second) => return Ok(second),
+                Some((_, Ok(second))) if second.server_start != first.server_start => {
+                    return Err(two_primaries(&first, &second));
+                }
+                Some(_) => {}
+                None => {
+                    self.record_answer(None);
+                    break;
+                }
             }
         }
         Ok(first)
@@ -284,12 +292,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn old_mistake_hides_no_outage() {
+    async fn old_obstacle_hides_no_outage() {
         let hosts = Hosts::default();
         let timeout = || hosts.explain_timeout(no_reply(Applied::No)).away;
         hosts.record_answer(Some(&BackendError::permanent("a wrong password")));
         assert_eq!(timeout(), Away::No);
-        tokio::time::sleep(MISTAKE_MEMORY).await;
+        tokio::time::sleep(ANSWER_MEMORY).await;
         assert_eq!(timeout(), Away::Silent);
     }
 }

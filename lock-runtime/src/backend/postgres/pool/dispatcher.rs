@@ -25,7 +25,7 @@ use super::state::State;
 use crate::backend::postgres::connection::Connection;
 use crate::backend::postgres::connector::Connector;
 use crate::backend::postgres::error::{Scope, scope_of};
-use crate::backend::{Applied, BackendError, BackendErrorKind};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind};
 use crate::background::clock::Clock;
 use crate::background::latency::MAX_STALL_TIMEOUT;
 use crate::background::log_throttle::LogThrottle;
@@ -303,6 +303,10 @@ impl Dispatcher {
                 };
                 if is_served {
                     self.connector.record_reply();
+                }
+                let error = reply.as_ref().err();
+                if statement.kind == Kind::Lock && error.is_none_or(|error| error.away == Away::No) {
+                    self.connector.hosts.record_answer(error);
                 }
                 match reply {
                     Ok(replies) => self.on_success(owner, statement, replies),

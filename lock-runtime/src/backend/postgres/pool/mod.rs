@@ -129,6 +129,8 @@ impl PendingReply {
         }
         let mut failure = if self.withdraw() {
             self.connector.not_sent()
+        } else if self.kind == Kind::Lock {
+            self.connector.hosts.explain_timeout(no_reply(Applied::Unknown))
         } else {
             no_reply(Applied::Unknown)
         };
