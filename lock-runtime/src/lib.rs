@@ -59,6 +59,11 @@ mod error;
 mod fence;
 #[cfg(any(doc, doctest))]
 pub mod guide;
+#[cfg_attr(
+    not(feature = "redis"),
+    allow(dead_code, reason = "some items are used only by Redis")
+)]
+mod health;
 mod hold;
 mod holder;
 #[cfg(feature = "queue")]

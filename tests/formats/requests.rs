@@ -7,8 +7,8 @@ use lock_runtime::postgres::SCHEMA;
 use crate::postgres::REQUESTS;
 
 const SOURCES: [&str; 2] = [
-    include_str!("../../lock-runtime/src/backend/postgres/lock_requests.rs"),
-    include_str!("../../lock-runtime/src/backend/postgres/job_requests.rs"),
+    include_str!("../../lock-runtime/src/backend/postgres/client/requests.rs"),
+    include_str!("../../lock-runtime/src/backend/postgres/jobs/requests.rs"),
 ];
 
 const ADVICE: &str = "add a line to samples/postgres_requests.txt for each of these";

@@ -51,7 +51,7 @@ fn markdown_links_point_to_existing_files() {
 #[test]
 fn architecture_shows_the_diagrams_of_the_code() {
     let architecture = read("ARCHITECTURE.md");
-    for path in ["context/shutdown.rs", "context/outage/state.rs"] {
+    for path in ["context/shutdown.rs", "health/outage/state.rs"] {
         let source = read(&format!("lock-runtime/src/{path}"));
         let diagram = source.split("```").nth(1).unwrap();
         let diagram = diagram.replace("\n//! ", "\n").replace("\n//!", "\n");

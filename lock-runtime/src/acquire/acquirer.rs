@@ -11,8 +11,8 @@ use super::wait_queues::WaitQueues;
 use super::waiter::Waiter;
 use crate::background::clock::Clock;
 use crate::background::runtime::BackgroundRuntime;
-use crate::background::stalls::Stalls;
 use crate::context::ManagerContext;
+use crate::health::stalls::Stalls;
 use crate::lease::active_leases::ActiveLeases;
 use crate::release::claim::give_up;
 

@@ -1,5 +1,5 @@
 //! A circuit breaker: during a long outage, calls that do not wait for the backend give up at once
-//! instead of timing out. [`Outages`](crate::context::outage::Outages) says when it is open, and
+//! instead of timing out. [`Outages`](crate::health::outage::Outages) says when it is open, and
 //! when its probes are due. Only calls start probes, so an idle manager sends nothing.
 
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use super::time_limits::{MAX_EXCUSED_PAUSES, second_attempt_timeout};
 use crate::backend::{AcquireRequest, REPLY_TIMEOUT};
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
-use crate::context::outage::Probes;
 use crate::context::shutdown::ShutdownPhase;
+use crate::health::outage::Probes;
 use crate::lease::active_leases::Begin;
 use crate::options::Caller;
 use crate::release::claim::give_up;

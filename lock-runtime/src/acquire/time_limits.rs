@@ -6,7 +6,7 @@ use super::grant::Timing;
 use crate::backend::{Away, BackendErrorKind, REPLY_GRACE, REPLY_TIMEOUT};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
-use crate::background::latency::{MAX_ROUND_TRIP, MIN_STALL_TIMEOUT};
+use crate::health::latency::{MAX_ROUND_TRIP, MIN_STALL_TIMEOUT};
 use crate::options::{OnUnavailable, ResolvedOptions, WaitLimits};
 
 /// How long a call retries failed requests if it does not wait, or may run without its lock. Such a

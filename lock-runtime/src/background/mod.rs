@@ -4,15 +4,12 @@
 pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod fork;
-pub(crate) mod hedge;
 pub(crate) mod join_all;
-pub(crate) mod latency;
 pub(crate) mod log_throttle;
 pub(crate) mod paced;
 pub(crate) mod random;
 pub(crate) mod retry;
 pub(crate) mod runtime;
-pub(crate) mod stalls;
 pub(crate) mod task;
 pub(crate) mod thread;
 pub(crate) mod thread_exit;

@@ -15,9 +15,9 @@ use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::background::clock::{BootInstant, Clock};
-use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
+use crate::health::latency::Latency;
 
 // Every lock call updates the reference count of the `Arc` around this struct. The alignment avoids
 // false sharing between that count and the fields.
@@ -256,7 +256,7 @@ impl RuntimeRef {
     #[cfg(any(feature = "redis", feature = "postgres"))]
     pub(crate) fn login_hedge_delay(&self) -> Duration {
         let latency = self.get().map(|runtime| runtime.latency.get()).unwrap_or_default();
-        super::hedge::HEDGE_DELAY.max(latency.min(super::latency::MAX_ROUND_TRIP) * 9)
+        crate::health::hedge::HEDGE_DELAY.max(latency.min(crate::health::latency::MAX_ROUND_TRIP) * 9)
     }
 
     /// Returns the runtime, unless it has ended or not started yet.

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "queue")]
 pub(crate) mod job_settings;
-pub(crate) mod outage;
+pub(crate) mod outage_log;
 pub(crate) mod settings;
 pub(crate) mod shutdown;
 #[cfg(feature = "once")]
@@ -19,12 +19,12 @@ use crate::backend::{Backend, Capabilities, Claim, REPLY_GRACE};
 use crate::background::clock::BootInstant;
 use crate::background::fork::Process;
 use crate::background::random::random_id;
-use crate::context::outage::Outages;
-use crate::context::outage::log::OutageLog;
+use crate::context::outage_log::OutageLog;
 use crate::context::settings::Settings;
 use crate::context::shutdown::{Shutdown, ShutdownPhase};
 use crate::context::warnings::Warnings;
 use crate::error::LockError;
+use crate::health::outage::Outages;
 use crate::holder::{StoredLock, permits_of, token_of};
 use crate::key::{Key, Keys, RESERVED_PREFIX};
 use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};

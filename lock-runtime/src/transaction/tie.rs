@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::backend::postgres::json;
-use crate::backend::postgres::lock_requests::StoreResult;
+use crate::backend::postgres::client::json;
+use crate::backend::postgres::client::requests::StoreResult;
 use crate::backend::result_record::PendingResult;
 use crate::encoding::{Exceeded, encode};
 use crate::error::LockError;

@@ -10,7 +10,7 @@ use crate::acquire::request::Failure;
 use crate::acquire::time_limits::AfterFailure;
 use crate::acquire::unlocked::Unlocked;
 use crate::backend::{Away, BackendError, BackendErrorKind};
-use crate::context::outage::log::{FailingOperation, FailureGuard};
+use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::error::LockError;
 use crate::options::OnUnavailable;
 use crate::telemetry::Telemetry;

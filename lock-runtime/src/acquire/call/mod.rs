@@ -75,7 +75,7 @@ use super::waiter_claim::WaiterClaim;
 use crate::backend::outbox::entries::Earlier;
 use crate::backend::{BoxFuture, Claim, Refusal};
 use crate::background::clock::BootInstant;
-use crate::context::outage::log::FailureGuard;
+use crate::context::outage_log::FailureGuard;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::options::{OnUnavailable, ResolvedOptions};

@@ -13,7 +13,7 @@ use crate::backend::net::url::{check_login, parse};
 #[cfg(feature = "redlock")]
 use crate::backend::redis::redlock::RedlockBackend;
 #[cfg(feature = "redis")]
-use crate::backend::redis::{RedisBackend, client::host_list::HostList};
+use crate::backend::redis::{client::host_list::HostList, locks::RedisBackend};
 use crate::backend::{Backend, invalid};
 use crate::background::clock::ClockSource;
 use crate::error::LockError;
@@ -109,22 +109,21 @@ pub(crate) fn open(
         let reason = "only a `postgres://` backend supports this option; leave it out";
         return Err(LockError::invalid_option(None, "notifications_url", reason));
     }
-    let backend =
-        match address {
-            BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
-            BackendAddress::Store(StoreAddress { store, open }) => open(Arc::clone(store), settings)?,
-            #[cfg(feature = "__sqlx")]
-            BackendAddress::SqlxPool(PoolAddress(url, login)) => Arc::new(
-                crate::backend::postgres::PostgresBackend::new(url, Some(login.clone()), settings)?,
-            ),
-            #[cfg(feature = "redlock")]
-            BackendAddress::Redlock(urls) => {
-                let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();
-                Arc::new(RedlockBackend::new(&urls?, settings)?)
-            }
-            #[cfg(not(feature = "redlock"))]
-            BackendAddress::Redlock(_) => return Err(missing_feature("Redlock", "redlock")),
-        };
+    let backend = match address {
+        BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
+        BackendAddress::Store(StoreAddress { store, open }) => open(Arc::clone(store), settings)?,
+        #[cfg(feature = "__sqlx")]
+        BackendAddress::SqlxPool(PoolAddress(url, login)) => Arc::new(
+            crate::backend::postgres::locks::PostgresBackend::new(url, Some(login.clone()), settings)?,
+        ),
+        #[cfg(feature = "redlock")]
+        BackendAddress::Redlock(urls) => {
+            let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();
+            Arc::new(RedlockBackend::new(&urls?, settings)?)
+        }
+        #[cfg(not(feature = "redlock"))]
+        BackendAddress::Redlock(_) => return Err(missing_feature("Redlock", "redlock")),
+    };
     let is_in_process = matches!(address, BackendAddress::Url(url) if url.starts_with("memory:"));
     let clock_source = match (&settings.network, is_in_process) {
         (Some(_), _) => ClockSource::Simulated,
@@ -183,7 +182,7 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
         #[cfg(not(feature = "redlock"))]
         "redlock" => Err(missing_feature("Redlock", "redlock")),
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => Ok(Arc::new(crate::backend::postgres::PostgresBackend::new(
+        "postgres" | "postgresql" => Ok(Arc::new(crate::backend::postgres::locks::PostgresBackend::new(
             url, None, settings,
         )?)),
         #[cfg(not(feature = "postgres"))]

@@ -15,8 +15,8 @@ use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released, StoredLock, deadline,
 };
 use crate::background::clock::Clock;
-use crate::background::latency::MAX_STALL_TIMEOUT;
 use crate::background::runtime::{Deadline, Elapsed};
+use crate::health::latency::MAX_STALL_TIMEOUT;
 
 const MAX_RECENT_KEYS: usize = 256;
 /// How long an acquire keeps its permit while it waits for the store. Without this limit, hanging

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::BoxFuture;
-use crate::background::hedge::{HEDGE_DELAY, hedged};
+use crate::health::hedge::{HEDGE_DELAY, hedged};
 use crate::sync::Mutex;
 
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);

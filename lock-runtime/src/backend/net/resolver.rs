@@ -11,7 +11,7 @@ use futures_util::future::Shared;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::BoxFuture;
-use crate::background::hedge::{HEDGE_DELAY, hedged};
+use crate::health::hedge::{HEDGE_DELAY, hedged};
 use crate::sync::Mutex;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -19,7 +19,7 @@ const WAITERS: &str = "waiters:{";
 const HOLDERS: &str = "holders:{";
 
 #[derive(Clone, Copy)]
-pub(super) struct KeyNames<'a> {
+pub(crate) struct KeyNames<'a> {
     pub(super) namespace: &'a str,
     /// True if each Redis Cluster hash slot has its own fencing token stream.
     pub(super) by_slot: bool,

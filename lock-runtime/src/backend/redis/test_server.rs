@@ -9,7 +9,7 @@ use redis::{Cmd, Connection, FromRedisValue};
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 
-use super::RedisBackend;
+use super::locks::RedisBackend;
 use crate::backend::outbox::cleanup::Server as _;
 use crate::background::runtime::BackgroundRuntime;
 

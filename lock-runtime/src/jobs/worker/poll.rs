@@ -25,7 +25,7 @@ use crate::backend::{Away, BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::random::random_id;
 use crate::background::runtime::boxed;
-use crate::context::outage::log::{FailingOperation, FailureGuard};
+use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::context::shutdown::{SIGN_OFF_TIMEOUT, ShutdownPhase, WORKER_COMPENSATION_TIMEOUT, WORKER_STEP_TIMEOUT};
 use crate::jobs::client::JobClient;
 use crate::options::STANDBY_INTERVAL;

@@ -35,7 +35,7 @@ use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::runtime::{Alarm, BackgroundRuntime};
 use crate::background::timer::{Timer, TimerKey};
 use crate::context::ManagerContext;
-use crate::context::outage::log::FailureGuard;
+use crate::context::outage_log::FailureGuard;
 use crate::context::warnings::Warning;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;

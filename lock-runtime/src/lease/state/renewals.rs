@@ -16,7 +16,7 @@ use super::lifecycle::{Event, Loss};
 use super::{LeaseInner, State, deadline, next_renewal};
 use crate::backend::{BackendError, BackendErrorKind, BackendResult, Renewed};
 use crate::background::clock::BootInstant;
-use crate::context::outage::log::{FailingOperation, FailureGuard};
+use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::error::LostReason;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::sqlx::{Connection, Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction, query};
 use crate::backend::BoxFuture;
-use crate::backend::postgres::SCHEMA_ADVICE;
+use crate::backend::postgres::client::error::SCHEMA_ADVICE;
 use crate::background::random::random_id;
 use crate::error::LockError;
 use crate::hold::commits::CommitOwners;

@@ -20,8 +20,8 @@ use crate::backend::transfer::{DOWNLOAD_STEP, TRANSFER_GRACE, transfer_time};
 use crate::backend::written::Written;
 use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, admit};
 use crate::background::clock::BootInstant;
-use crate::background::latency::{Latency, MIN_STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
+use crate::health::latency::{Latency, MIN_STALL_TIMEOUT};
 
 /// Limits the acquires in flight, so that renewals and releases never queue behind more than this
 /// many requests.

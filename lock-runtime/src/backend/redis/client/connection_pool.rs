@@ -26,9 +26,9 @@ use super::{url, version};
 use crate::backend::net::resolver::Resolver;
 use crate::backend::{Applied, Away, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
-use crate::background::hedge::hedged;
-use crate::background::latency::{MAX_STALL_TIMEOUT, STALL_GRACE};
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
+use crate::health::hedge::hedged;
+use crate::health::latency::{MAX_STALL_TIMEOUT, STALL_GRACE};
 use crate::sync::Mutex;
 
 /// How long a new connection waits for the replies to `ServerLocator::check_server` and HELLO.

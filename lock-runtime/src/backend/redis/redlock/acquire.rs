@@ -13,10 +13,10 @@ use super::servers::QuorumServers;
 use super::stragglers::Stragglers;
 use super::votes_in_flight::{PendingClaim, VoteRequest};
 use super::{list_errors, no_majority};
-use crate::backend::redis::RedisBackend;
+use crate::backend::redis::locks::RedisBackend;
+use crate::backend::redis::locks::release::Wake;
 use crate::backend::redis::master::link::Link;
 use crate::backend::redis::master::script_call::ScriptCall;
-use crate::backend::redis::release::Wake;
 use crate::backend::{
     Acquired, AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Fences,
 };

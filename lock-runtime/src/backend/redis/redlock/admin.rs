@@ -12,10 +12,10 @@ use super::RedlockBackend;
 use super::fence_proposer::FenceProposals;
 use super::servers::QuorumServers;
 use super::{no_majority, quorum};
-use crate::backend::redis::admin::new_names;
+use crate::backend::redis::locks::admin::new_names;
 #[cfg(feature = "__admin")]
-use crate::backend::redis::namespaces;
-use crate::backend::redis::release::{Wake, release_script};
+use crate::backend::redis::locks::namespaces;
+use crate::backend::redis::locks::release::{Wake, release_script};
 use crate::backend::{Admin, AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease, REPLY_GRACE};
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Backend, Search, SearchPage};

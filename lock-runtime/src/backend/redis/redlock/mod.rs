@@ -83,9 +83,9 @@ use self::servers::{Health, QuorumServers};
 use self::subscription::QuorumSubscription;
 use crate::backend::net::settings::BackendSettings;
 use crate::backend::outbox::Outbox;
-use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::endpoint::Endpoint;
 use crate::backend::redis::client::url::{self, endpoint};
+use crate::backend::redis::locks::RedisBackend;
 use crate::backend::redis::topology::is_fatal;
 use crate::backend::wake_subscribers::Notifier;
 use crate::backend::{

@@ -10,7 +10,7 @@ use super::server_requests::release_vote_script;
 use super::servers::QuorumServers;
 use super::votes_in_flight::{PendingClaim, VoteRequest};
 use crate::backend::outbox::{LateRequest, SendRelease, Target};
-use crate::backend::redis::release::Wake;
+use crate::backend::redis::locks::release::Wake;
 use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, Released};
 use crate::background::thread_exit;
 

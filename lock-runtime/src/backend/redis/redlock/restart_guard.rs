@@ -29,7 +29,7 @@ use crate::backend::redis::client::error::classify;
 use crate::backend::redis::client::multiplexer::Multiplexer;
 use crate::backend::redis::client::server_info::ServerInfo;
 use crate::backend::redis::key_names::KeyNames;
-use crate::backend::redis::millis;
+use crate::backend::redis::locks::millis;
 use crate::backend::redis::scripts::RAISE_FENCE;
 use crate::backend::{Away, BackendError, BackendFuture, BackendResult, Cause};
 use crate::background::join_all::join_all;

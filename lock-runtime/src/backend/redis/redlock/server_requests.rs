@@ -6,13 +6,13 @@ use redis::{Cmd, Value, cmd};
 
 use crate::backend::redis::client::connection::CommandError;
 use crate::backend::redis::key_names::KeyNames;
+use crate::backend::redis::locks::release::{Wake, release_script};
+use crate::backend::redis::locks::reply::{self, remaining, unexpected};
+use crate::backend::redis::locks::{RedisBackend, millis};
 use crate::backend::redis::master::link::Link;
 use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::redis::master::terms::{Requires, Stake, Terms};
-use crate::backend::redis::release::{Wake, release_script};
-use crate::backend::redis::reply::{self, remaining, unexpected};
 use crate::backend::redis::scripts::{ACQUIRE_VOTE, RAISE_FENCE};
-use crate::backend::redis::{RedisBackend, millis};
 use crate::backend::{AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Released};
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;

@@ -11,7 +11,7 @@ use super::fence_proposer::FenceProposals;
 use super::restart_guard::RestartGuard;
 use super::votes_in_flight::PendingClaim;
 use crate::backend::outbox::Outbox;
-use crate::backend::redis::RedisBackend;
+use crate::backend::redis::locks::RedisBackend;
 use crate::backend::{BackendErrorKind, BackendResult, Claim, runtime_ended};
 use crate::background::clock::Clock;
 use crate::background::log_throttle::LogThrottle;

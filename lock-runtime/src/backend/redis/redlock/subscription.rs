@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::backend::redis::subscriptions::ChannelSubscription;
+use crate::backend::redis::locks::subscriptions::ChannelSubscription;
 use crate::backend::{BoxFuture, Notification, Subscription};
 use crate::background::runtime::RuntimeRef;
 

@@ -28,8 +28,8 @@ use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::{
     Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT,
 };
-use crate::background::latency::MAX_ROUND_TRIP;
 use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::health::latency::MAX_ROUND_TRIP;
 use crate::sync::Mutex;
 
 /// If a node has not replied to CLUSTER SLOTS within this time, the next node is queried as well.

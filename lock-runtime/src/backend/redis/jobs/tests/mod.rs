@@ -10,9 +10,10 @@ use crate::backend::jobs::tests::jobs;
 use crate::backend::jobs::tests::scheduling::after;
 use crate::backend::jobs::tests::{StoreFixture, conformance};
 use crate::backend::jobs::{DueTime, JobResult};
+use crate::backend::net::settings::BackendSettings;
 use crate::backend::redis::client::hash_slot::slot;
+use crate::backend::redis::locks::RedisBackend;
 use crate::backend::redis::test_server::{Server, started};
-use crate::backend::redis::{BackendSettings, RedisBackend};
 use crate::backend::{Applied, BackendResult};
 
 conformance!(fixture, remote);

@@ -18,8 +18,8 @@ use crate::backend::redis::client::error::code;
 use crate::backend::redis::client::url::Sentinel;
 use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
-use crate::background::latency::MAX_ROUND_TRIP;
 use crate::background::runtime::boxed;
+use crate::health::latency::MAX_ROUND_TRIP;
 
 /// How long to wait for a sentinel's report, unless the network is known to be slower. Calls whose
 /// replica has disconnected wait for this.

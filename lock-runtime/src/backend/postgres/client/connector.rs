@@ -1,0 +1,263 @@
+//! Opens the sessions of a manager.
+
+mod schema_refusals;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{OptionFuture, join, join3};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::connection::{Connection, OPEN_TIMEOUT};
+use super::error::no_reply;
+use super::hosts::Hosts;
+use super::requests::Request;
+use super::schema::{CURRENT, Installed, is_index};
+use super::statements::Batch;
+use super::subscriptions::Subscriptions;
+use super::{privileges, schema_warnings};
+use crate::backend::{Applied, Away, BackendError, BackendResult};
+use crate::background::clock::Clock;
+use crate::background::runtime::RuntimeRef;
+use crate::health::hedge::hedged;
+
+#[derive(Default)]
+pub(crate) struct Connector {
+    pub(crate) hosts: Hosts,
+    /// The hosts of the setting `notifications_url`, which lets the listener bypass a
+    /// connection pooler.
+    pub(crate) direct: Option<Hosts>,
+    /// `None` for the CLI's manager, which does not install the schema or register a namespace.
+    pub(crate) namespace: Option<String>,
+    pub(crate) topics: Arc<Subscriptions>,
+    pub(crate) background: RuntimeRef,
+    /// Counts reconnects. A reconnect may mean a failover that lost locks, so the manager renews
+    /// all leases when this count changes.
+    pub(crate) data_loss_epoch: watch::Sender<u64>,
+    /// True once a login has succeeded.
+    pub(crate) has_connected: AtomicBool,
+    /// True once a session has been ready for requests.
+    pub(crate) has_been_ready: AtomicBool,
+    /// Held while a login changes the schema, so that a concurrent one does not warn of it again.
+    pub(crate) installing: tokio::sync::Mutex<()>,
+    /// True once a login has warned of missing indexes. Each login finds them, as none builds them.
+    pub(crate) has_warned_of_indexes: AtomicBool,
+    /// True once a login has found no load balancer that reads from standbys after a write.
+    pub(crate) has_passed_load_balancing: AtomicBool,
+    /// When the server has last served a statement, on any session, as nanoseconds of a
+    /// `BootInstant`.
+    pub(crate) last_reply: AtomicU64,
+    /// The same for a part of a large reply.
+    pub(crate) last_download: AtomicU64,
+}
+
+impl Connector {
+    /// Returns the URL's `connect_timeout` until the first successful login, then zero. Callers
+    /// wait at least this long for a connection. The first login gets the extra time because a
+    /// suspended server may have to start. A reconnect does not, because renewals would be delayed
+    /// while it hangs.
+    pub(crate) fn first_timeout(&self) -> Duration {
+        if self.has_connected.load(Ordering::Relaxed) {
+            return Duration::ZERO;
+        }
+        self.hosts.connect_timeout().unwrap_or_default()
+    }
+
+    pub(super) fn record_download(&self) {
+        self.last_download
+            .store(Clock::Real.now().as_nanos(), Ordering::Relaxed);
+        self.record_reply();
+    }
+
+    pub(super) fn record_reply(&self) {
+        self.last_reply.store(Clock::Real.now().as_nanos(), Ordering::Relaxed);
+    }
+
+    /// Builds the error of a request that has timed out while it waited for a session.
+    pub(super) fn not_sent(&self) -> BackendError {
+        let mut failure = no_reply(Applied::NotSent);
+        if let Some(reason) = self.hosts.reason_for_delay() {
+            failure.reason = reason;
+        }
+        self.hosts.explain_timeout(failure)
+    }
+
+    pub(super) async fn connect(&self) -> BackendResult<Connection> {
+        match self.log_in().await {
+            Ok(connection) => Ok(connection),
+            Err(failure) if failure.away == Away::Silent => Err(self.hosts.explain_timeout(failure)),
+            Err(failure) => {
+                self.hosts.record_answer(Some(&failure));
+                Err(failure)
+            }
+        }
+    }
+
+    async fn log_in(&self) -> BackendResult<Connection> {
+        // Read this before the login, during which another one may create the schema.
+        let was_ready = self.has_been_ready.load(Ordering::Relaxed);
+        let latency = self.background.get().map(|background| background.latency.get());
+        // Connecting and logging in take up to eight round trips. Allow time for nine.
+        let usual = OPEN_TIMEOUT.max(latency.unwrap_or_default() * 9);
+        let longest = usual.max(self.first_timeout());
+        let pause = || sleep(self.background.login_hedge_delay());
+        let connection = hedged(pause, || self.hosts.connect(&self.topics, longest * 2)).await?;
+        if let Some(background) = self.background.get() {
+            background.latency.record_login(connection.round_trip);
+        }
+        let prepare = async {
+            if !self.has_connected.swap(true, Ordering::Relaxed) {
+                warn_of_isolation(&connection);
+            }
+            self.check_load_balancing(&connection).await?;
+            self.prepare(&connection, was_ready).await
+        };
+        match timeout(longest * 2, prepare).await {
+            Ok(Ok(())) => {
+                self.has_been_ready.store(true, Ordering::Relaxed);
+                Ok(connection)
+            }
+            Ok(Err(failure)) => Err(connection.explain(failure)),
+            Err(_) => {
+                Arc::new(connection).cancel_statements(1);
+                Err(no_reply(Applied::No))
+            }
+        }
+    }
+
+    async fn check_load_balancing(&self, connection: &Connection) -> BackendResult<()> {
+        if !connection.endpoint.checks_durability || self.has_passed_load_balancing.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if connection.reads_from_standby_after_write().await? {
+            return Err(BackendError::not_durable(
+                "a load balancer sends the reads of tied transactions to a standby, which loses updates; in Pgpool-II, \
+                 set `disable_load_balance_on_write = transaction`",
+            ));
+        }
+        self.has_passed_load_balancing.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// `was_ready` says whether this manager had used the schema before this login.
+    async fn prepare(&self, connection: &Connection, was_ready: bool) -> BackendResult<()> {
+        let namespace = self.namespace.as_deref();
+        let must_check = namespace.is_some() && !self.has_been_ready.load(Ordering::Relaxed);
+        let check = || OptionFuture::from(must_check.then(|| privileges::check(connection)));
+        let begin = || {
+            let register = connection.run(Batch::new(vec![Request::Register { namespace }.into()]));
+            join(register, connection.prepare()).map(|(registered, prepared)| registered.and(prepared))
+        };
+        if connection.had_schema {
+            let (checked, installed, begun) = join3(check(), CURRENT.installed(connection), begin()).await;
+            let missing = checked.transpose()?.unwrap_or_default();
+            match installed? {
+                Installed::Older => {}
+                Installed::Same if !missing.is_empty() => {
+                    self.repair(connection).await?;
+                    return begin().await;
+                }
+                Installed::Same | Installed::Newer => return begun,
+            }
+        }
+        if namespace.is_none() {
+            return Err(BackendError::permanent(
+                "the `distributed_lock` schema is missing, or is too old for this CLI; check the database in the URL, \
+                 or use the CLI version that matches your services",
+            ));
+        }
+        self.install(connection, was_ready).await?;
+        if connection.had_schema {
+            // An upgrade gives its objects the privileges of those that were checked above.
+            return begin().await;
+        }
+        let (checked, begun) = join(check(), begin()).await;
+        checked.transpose()?;
+        begun
+    }
+
+    async fn install(&self, connection: &Connection, was_ready: bool) -> BackendResult<()> {
+        let _installing = self.installing.lock().await;
+        let (missing, publications) =
+            join(CURRENT.missing(connection), schema_refusals::publications(connection)).await;
+        let is_absent = CURRENT.is_absent(&missing);
+        // An upgrade always adds some routines, but a missing table means a loss.
+        let tables = CURRENT.tables(&missing);
+        // `missing` is empty if the catalog cannot be read.
+        let creates_tables = !tables.is_empty() || (!connection.had_schema && missing.is_empty() && was_ready);
+        // A restore creates the primary keys last, after it has loaded the rows.
+        let lacks_key = missing.iter().any(|object| object.ends_with("_pkey"));
+        if was_ready && (creates_tables || lacks_key) {
+            return Err(schema_refusals::gone(if is_absent { &[] } else { &tables }));
+        }
+        if creates_tables && !publications.is_empty() {
+            return Err(schema_refusals::published(&publications));
+        }
+        if let Err(mut failure) = CURRENT.install(connection).await {
+            if !is_absent && !tables.is_empty() {
+                failure.reason = format!("missing tables: `{}`; {}", tables.join("`, `"), failure.reason);
+            }
+            return Err(failure);
+        }
+        if !is_absent {
+            let mut indexes = CURRENT.missing(connection).await;
+            indexes.retain(|object| is_index(object));
+            self.warn_of_indexes(&indexes);
+            if !tables.is_empty() {
+                schema_warnings::recreated(&without(&missing, &indexes), &tables);
+            }
+        }
+        if !tables.is_empty() {
+            schema_warnings::warn_of_publications(connection).await;
+        }
+        Ok(())
+    }
+
+    /// Creates the objects that were dropped, except the indexes of tables that exist. If that is
+    /// not possible, the login still succeeds, because this service may not need them.
+    async fn repair(&self, connection: &Connection) -> BackendResult<()> {
+        let _installing = self.installing.lock().await;
+        let missing = CURRENT.missing(connection).await;
+        if missing.iter().all(|object| is_index(object)) {
+            self.warn_of_indexes(&missing);
+            return Ok(());
+        }
+        CURRENT.install(connection).await?;
+        let still_missing = CURRENT.missing(connection).await;
+        if !still_missing.iter().all(|object| is_index(object)) {
+            schema_warnings::incomplete(&still_missing);
+            return Ok(());
+        }
+        self.warn_of_indexes(&still_missing);
+        let tables = CURRENT.tables(&missing);
+        schema_warnings::recreated(&without(&missing, &still_missing), &tables);
+        if !tables.is_empty() {
+            schema_warnings::warn_of_publications(connection).await;
+        }
+        Ok(())
+    }
+
+    fn warn_of_indexes(&self, missing: &[String]) {
+        if !missing.is_empty() && !self.has_warned_of_indexes.swap(true, Ordering::Relaxed) {
+            schema_warnings::lacks_indexes(missing);
+        }
+    }
+}
+
+fn without(objects: &[String], others: &[String]) -> Vec<String> {
+    let kept = objects.iter().filter(|object| !others.contains(object));
+    kept.cloned().collect()
+}
+
+fn warn_of_isolation(connection: &Connection) {
+    if connection.is_serializable {
+        tracing::warn!(
+            "PostgreSQL is behind a pooler and its default isolation level is SERIALIZABLE, so lock requests can \
+             make the application's transactions fail with 40001; give the lock manager its own role, and run \
+             `ALTER ROLE … SET default_transaction_isolation = 'read committed'`"
+        );
+    }
+}

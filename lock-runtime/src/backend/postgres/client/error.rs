@@ -1,0 +1,502 @@
+//! Converts PostgreSQL errors into errors that say what to do. The codes are from appendix A of the
+//! PostgreSQL manual.
+
+use std::error::Error as _;
+use std::io;
+
+use tokio_postgres::Error;
+use tokio_postgres::error::{DbError, Severity, SqlState};
+use tokio_rustls::rustls::{self, CertificateError};
+
+use crate::backend::BackendErrorKind::{Permanent, Transient};
+use crate::backend::net::tls;
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind, Cause};
+
+/// A part of every message about a missing permission in our schema.
+pub(super) const GRANT_ADVICE: &str =
+    "; give this role access with the GRANT statements in `lock_runtime::guide::postgres`";
+
+/// The code with which PgBouncer reports all its errors, and passes on those of its own logins.
+/// Only the text tells them apart.
+const PGBOUNCER: &str = "08P01";
+
+/// The guide's statements do not help if an administrator has hidden a part of the catalog.
+const CATALOG_ADVICE: &str = "; that is a part of the system catalog, so have a superuser grant this role access to it";
+
+pub(crate) const SCHEMA_ADVICE: &str = "; to create what is missing of the schema `distributed_lock`, run the SQL in \
+    `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints";
+
+const COLUMN_ADVICE: &str = "; `lock_runtime::postgres::SCHEMA` restores no column of the schema `distributed_lock`, \
+    so add the column as that SQL defines it";
+
+const ROW_SECURITY_ADVICE: &str =
+    "; run `ALTER TABLE … DISABLE ROW LEVEL SECURITY`, or create a policy that allows this role everything";
+
+/// What the server, or a pooler, has answered in place of a result.
+#[derive(Debug, Clone, Copy)]
+struct Refusal<'a> {
+    code: &'a str,
+    /// True if the session ends, as after a rejected login.
+    is_fatal: bool,
+    message: &'a str,
+}
+
+impl<'a> From<&'a DbError> for Refusal<'a> {
+    fn from(error: &'a DbError) -> Self {
+        Self {
+            code: error.code().code(),
+            is_fatal: error.parsed_severity() != Some(Severity::Error),
+            message: error.message(),
+        }
+    }
+}
+
+impl Refusal<'_> {
+    fn classify(self) -> BackendError {
+        let (kind, advice) = self.kind_and_advice();
+        // Only errors that occur before the commit have advice, so nothing was applied. Any other
+        // error may occur after the commit, or come from a pooler, so its outcome is unknown.
+        let is_rolled_back = !advice.is_empty() && !self.is_fatal;
+        let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
+        let reason = format!("PostgreSQL error: {}{advice}", self.message);
+        let mut failure = BackendError::new(kind, self.away(), applied, reason);
+        if advice == GRANT_ADVICE {
+            failure.cause = Some(Cause::MissingGrant);
+        }
+        failure
+    }
+
+    fn kind_and_advice(self) -> (BackendErrorKind, &'static str) {
+        match self.code {
+            "42501" if self.message.contains("row-level security") => (Permanent, ROW_SECURITY_ADVICE),
+            // A refused login names a database, whose name may begin with `pg_`.
+            "42501" if !self.is_fatal && names_catalog(self.message) => (Permanent, CATALOG_ADVICE),
+            "42501" => (Permanent, GRANT_ADVICE),
+            // A table, a routine, a type or a primary key.
+            "42P01" | "42883" | "42704" | "42P10" => (Transient, SCHEMA_ADVICE),
+            "42703" => (Transient, COLUMN_ADVICE),
+            "25006" => (
+                Transient,
+                "; if this outlasts a failover, check that the URL has the primary, and that \
+                 `default_transaction_read_only` is off for this user",
+            ),
+            "53100" => (Transient, "; free up disk space on the server"),
+            "53300" => (
+                Transient,
+                "; raise `max_connections` or the `CONNECTION LIMIT` of the role or database, or use a pooler (each \
+                 lock manager needs up to 3 connections)",
+            ),
+            "55P03" => (
+                Transient,
+                "; another database session holds a table, row or advisory lock (find it in `pg_stat_activity`)",
+            ),
+            "28000" if self.is_fatal && self.message.contains("pg_hba.conf") => (
+                Transient,
+                "; the server's `pg_hba.conf` must allow this host, user, database and `sslmode`",
+            ),
+            _ => (Transient, ""),
+        }
+    }
+
+    fn away(self) -> Away {
+        match self.code {
+            // Read-only, and starting or stopping. A lock timeout may be about a single key.
+            "25006" | "57P03" => Away::Refusing,
+            // A statement timeout, or a cancel of ours that has arrived only after an outage.
+            "57014" => Away::Slow,
+            // An operator has set `ALLOW_CONNECTIONS false`.
+            "55000" if self.is_fatal => Away::Refusing,
+            // Out of memory, disk or connections.
+            code if code.starts_with("53") => Away::Refusing,
+            // A pooler has one code for all its errors. Those other than PgBouncer use `XX000`.
+            PGBOUNCER if !self.is_outage_behind_pooler() => Away::No,
+            "XX000" if self.is_fatal && self.is_outage_behind_pooler() => Away::Unreachable,
+            // The connection has failed or was ended.
+            code if code.starts_with("08") || code.starts_with("57P") => Away::Unreachable,
+            _ => Away::No,
+        }
+    }
+
+    /// Any other text may be about a wrong setting of this client alone. It must not let a body run
+    /// without its lock, beside the clients that can log in.
+    fn is_outage_behind_pooler(self) -> bool {
+        const OUTAGES: [&str; 21] = [
+            // PgBouncer
+            "cannot connect",
+            "connect failed",
+            "conn crashed",
+            "server connection closed",
+            "DNS lookup failed",
+            "has been failing, try again later",
+            "timeout",
+            "no more connections allowed",
+            "does not allow connections",
+            "is disabled",
+            "shutting down",
+            // PostgreSQL, whose text PgBouncer passes on
+            "the database system is",
+            "too many connections",
+            "too many clients",
+            "connection slots are reserved",
+            "is not currently accepting",
+            // Pgpool-II
+            "all backend nodes are down",
+            "failed to create a backend connection",
+            "pgpool is not accepting",
+            // Supavisor
+            "Max client connections reached",
+            "Connection failed",
+        ];
+        // A text may quote the name of a user, a database or a parameter.
+        let is_mistake = self.wrong_part().is_some() || self.message.contains("startup parameter");
+        !is_mistake && OUTAGES.iter().any(|text| self.message.contains(text))
+    }
+
+    fn wrong_part(self) -> Option<WrongPart> {
+        let says = |text| self.message.contains(text);
+        match self.code {
+            // The server has not checked the password yet.
+            "28000" if says("pg_hba.conf") || says("certificate") => Some(WrongPart::Login),
+            "28P01" | "28000" => Some(WrongPart::UserAndPassword),
+            "3D000" => Some(WrongPart::Database),
+            PGBOUNCER if says("authentication failed") => Some(WrongPart::UserAndPassword),
+            PGBOUNCER if says("no such database") || says("permission denied for database") => {
+                Some(WrongPart::Database)
+            }
+            PGBOUNCER if says("database \"") && says("does not exist") => Some(WrongPart::Database),
+            _ => None,
+        }
+    }
+}
+
+/// The part of the URL for which a server has rejected a login.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WrongPart {
+    /// `pg_hba.conf` does not allow the combination.
+    Login,
+    UserAndPassword,
+    Database,
+}
+
+impl WrongPart {
+    /// Returns its name in `LockError::InvalidUrl`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Login => "login",
+            Self::UserAndPassword => "user and password",
+            Self::Database => "database",
+        }
+    }
+}
+
+pub(super) fn classify(error: Error) -> BackendError {
+    let failure = match error.as_db_error() {
+        Some(refusal) => Refusal::from(refusal).classify(),
+        None => {
+            let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+            BackendError::unknown(away_without_reply(&error), describe(&error, &cause))
+        }
+    };
+    failure.with_source(error)
+}
+
+/// Only a connection that has failed is an outage. The client's other errors are about TLS, its
+/// settings, or a reply that it cannot use.
+fn away_without_reply(error: &Error) -> Away {
+    let is_io = error.source().is_some_and(|source| source.is::<io::Error>());
+    if error.is_closed() || (is_io && rustls_error(error).is_none()) {
+        Away::Unreachable
+    } else {
+        Away::No
+    }
+}
+
+/// Returns true if the message names an object of the catalog. It looks at each word, because the
+/// message may be localized.
+fn names_catalog(message: &str) -> bool {
+    let mut words = message.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    words.any(|word| word.starts_with("pg_"))
+}
+
+/// Returns the message for a connection or TLS error, with advice if the cause is known.
+fn describe(error: &Error, cause: &str) -> String {
+    let advice = match rustls_error(error) {
+        // Skip `tls::advice`, because its text for this error is about Redis URLs.
+        Some(rustls::Error::InvalidMessage(_)) => None,
+        // Skip `tls::advice`, because its hint about client certificates applies only to Redis.
+        Some(rustls::Error::AlertReceived(rustls::AlertDescription::HandshakeFailure)) => Some(
+            "the server and this client have no TLS algorithm in common; check the server's `ssl_ciphers`, \
+             `ssl_ecdh_curve` and key type, and enable the `tls-aws-lc-rs` feature if the key is ECDSA P-521",
+        ),
+        _ => error.source().and_then(tls::advice),
+    };
+    match advice {
+        Some(advice) => with_parameter_names(advice).replacen("; ", &format!(" (cause: {cause}); "), 1),
+        None if cause == "server does not support TLS" => {
+            "TLS is required, but the PostgreSQL server does not offer it; enable `ssl` on the server, or remove the \
+             client's TLS settings"
+                .to_owned()
+        }
+        None if cause == "server did not use channel binding" => {
+            "`channel_binding=require` needs both TLS and SCRAM-SHA-256 authentication; enable both on the server, or \
+             remove the parameter"
+                .to_owned()
+        }
+        None if lacks_password(error) => {
+            "PostgreSQL requires a password, but none was given; add it to the URL, or set `PGPASSWORD`".to_owned()
+        }
+        None if is_tls_error(error) => format!("the TLS handshake with PostgreSQL failed ({cause})"),
+        None => format!("the connection to PostgreSQL failed ({cause})"),
+    }
+}
+
+/// Returns true if the server has asked for a password, and the client had none.
+pub(super) fn lacks_password(error: &Error) -> bool {
+    error
+        .source()
+        .is_some_and(|cause| cause.to_string() == "password missing")
+}
+
+/// Adds the equivalent URL parameter wherever `text` names a method of `Tls`.
+pub(super) fn with_parameter_names(text: &str) -> String {
+    text.replace("`Tls::ca`", "`Tls::ca` or the URL parameter `sslrootcert`")
+        .replace("`Tls::client`", "`Tls::client` or the URL parameter `sslcert`")
+}
+
+/// Matches on the message, because tokio-postgres does not expose the kind of an error.
+fn is_tls_error(error: &Error) -> bool {
+    error.to_string().contains("TLS handshake")
+}
+
+fn rustls_error(error: &Error) -> Option<&rustls::Error> {
+    error.source()?.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()
+}
+
+/// Returns true if the server's certificate was rejected for a reason that libpq may not share,
+/// such as its version or its algorithms. libpq would encrypt, so this client must not do less.
+fn is_unsupported_certificate(error: &Error) -> bool {
+    use CertificateError::{BadSignature, ExpiredContext, InvalidPurposeContext, NotValidYetContext, UnknownIssuer};
+    match rustls_error(error) {
+        Some(rustls::Error::InvalidCertificate(error)) => !matches!(
+            error,
+            UnknownIssuer
+                | BadSignature
+                | ExpiredContext { .. }
+                | NotValidYetContext { .. }
+                | InvalidPurposeContext { .. }
+        ),
+        // The server sends no certificate if this client cannot use its type of key.
+        Some(rustls::Error::AlertReceived(alert)) => *alert == rustls::AlertDescription::HandshakeFailure,
+        _ => false,
+    }
+}
+
+/// How far the cause of a statement's error reaches.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Scope {
+    /// Another session would fare no better, as with a timeout or a full disk.
+    Statement,
+    /// A new session may help, for example because a `credentials` function gives it another role.
+    Unknown,
+    /// The session is broken or read-only, or the next login must create the schema.
+    Session,
+}
+
+pub(super) fn scope_of(failure: &BackendError) -> Scope {
+    // Bad data, a constraint, a deadlock, resources, limits, a lock timeout, a statement timeout,
+    // and a RAISE.
+    const OF_STATEMENT: [&str; 8] = ["22", "23", "40", "53", "54", "55", "57014", "P0"];
+    // The connection, a read-only session, a lost prepared statement, no schema, and a shutdown.
+    const OF_SESSION: [&str; 5] = ["08", "25", "26", "3F", "57P"];
+    let error = client_error(failure).and_then(Error::as_db_error);
+    let error = error.filter(|error| error.parsed_severity() == Some(Severity::Error));
+    match error.map(|error| error.code().code()) {
+        Some("42501") if failure.kind.is_final() => Scope::Statement,
+        Some(code) if OF_STATEMENT.iter().any(|class| code.starts_with(class)) => Scope::Statement,
+        Some(code) if !OF_SESSION.iter().any(|class| code.starts_with(class)) => Scope::Unknown,
+        _ => Scope::Session,
+    }
+}
+
+pub(crate) fn is_server_full(failure: &BackendError) -> bool {
+    client_error(failure).and_then(Error::code) == Some(&SqlState::TOO_MANY_CONNECTIONS)
+}
+
+fn client_error(failure: &BackendError) -> Option<&Error> {
+    failure.source.as_ref()?.downcast_ref()
+}
+
+/// Returns true if the TLS handshake failed or the server rejected the login. In both cases, a
+/// second attempt with TLS switched off (or on, if it was off) may succeed.
+pub(super) fn depends_on_tls(failure: &BackendError) -> bool {
+    client_error(failure).is_some_and(|error| match error.code() {
+        // Class 28 is "invalid authorization".
+        Some(code) => code.code().starts_with("28") || code.code() == PGBOUNCER,
+        None => is_tls_error(error) && !is_unsupported_certificate(error),
+    })
+}
+
+/// If the login failed because of the user, password or database name, returns that part of the
+/// URL.
+pub(crate) fn wrong_part(failure: &BackendError) -> Option<WrongPart> {
+    let error = client_error(failure)?;
+    match error.as_db_error() {
+        Some(refusal) => Refusal::from(refusal).wrong_part(),
+        None if error.source()?.to_string() == "password missing" => Some(WrongPart::UserAndPassword),
+        None => None,
+    }
+}
+
+/// Builds the error for a `problem` that the check at the login has found.
+pub(super) fn unusable_server(problem: &str) -> BackendError {
+    match problem {
+        "pglite" => BackendError::permanent(
+            "this server is PGlite, whose clients all share one session, so it cannot keep their transactions apart; \
+             use a PostgreSQL server, or the URL `memory://`",
+        ),
+        "version" => BackendError::permanent("this PostgreSQL server is too old; use version 14 or later"),
+        "encoding" => BackendError::permanent(
+            "the encoding of this database cannot represent all lock keys; use a database with the encoding UTF8",
+        ),
+        "standby" => BackendError::transient(
+            Away::Refusing,
+            "this PostgreSQL server is a standby; if the URL lacks the primary, add it",
+        ),
+        "read-only" => BackendError::transient(
+            Away::Refusing,
+            "this PostgreSQL session is read-only; if this server is the primary, turn \
+             `default_transaction_read_only` off for this user",
+        ),
+        _ => unreadable_reply(),
+    }
+}
+
+pub(super) fn no_reply(applied: Applied) -> BackendError {
+    let reason = "PostgreSQL did not reply in time; check for a network problem, a hung or overloaded server, or a \
+                  stalled synchronous standby";
+    BackendError::new(Transient, Away::Silent, applied, reason)
+}
+
+pub(crate) fn row_is_locked() -> BackendError {
+    BackendError::transient(
+        Away::No,
+        "an open transaction is blocking this request by locking a row in the `distributed_lock` schema; find that \
+         transaction in `pg_stat_activity` and end it",
+    )
+}
+
+pub(crate) fn unreadable_reply() -> BackendError {
+    let reason = "a function in the `distributed_lock` schema returned an unexpected result; reinstall the schema by \
+                  running the SQL in `lock_runtime::postgres::SCHEMA`";
+    BackendError::new(Permanent, Away::No, Applied::Unknown, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use Away::{No, Refusing, Slow, Unreachable};
+    use WrongPart::{Database, Login, UserAndPassword};
+
+    use super::*;
+
+    fn error<'a>(code: &'a str, message: &'a str) -> Refusal<'a> {
+        Refusal {
+            code,
+            is_fatal: false,
+            message,
+        }
+    }
+
+    fn fatal<'a>(code: &'a str, message: &'a str) -> Refusal<'a> {
+        Refusal {
+            is_fatal: true,
+            ..error(code, message)
+        }
+    }
+
+    fn pgbouncer(message: &str) -> Refusal<'_> {
+        fatal(PGBOUNCER, message)
+    }
+
+    /// A wrong part of the URL also ends the retries, unless there is a `credentials` callback.
+    #[test]
+    #[rustfmt::skip]
+    fn failures_are_classified() {
+        let table = [
+            (error("25006", "this session is read-only"),                        Transient, Refusing,    None),
+            (error("53100", "could not extend file"),                            Transient, Refusing,    None),
+            (error("53200", "out of shared memory"),                             Transient, Refusing,    None),
+            (fatal("53300", "too many connections for database \"shop\""),       Transient, Refusing,    None),
+            (error("55P03", "canceling statement due to lock timeout"),          Transient, No,          None),
+            (fatal("55000", "database \"shop\" is not currently accepting"),     Transient, Refusing,    None),
+            (fatal("57P03", "the database system is starting up"),               Transient, Refusing,    None),
+            (fatal("57P01", "terminating connection due to administrator"),      Transient, Unreachable, None),
+            (fatal("08006", "connection failure"),                               Transient, Unreachable, None),
+            (fatal("XX000", "all backend nodes are down"),                       Transient, Unreachable, None),
+            (error("XX000", "an internal error"),                                Transient, No,          None),
+            (error("55000", "an object is not in the required state"),           Transient, No,          None),
+            (error("57014", "canceling statement due to statement timeout"),     Transient, Slow,        None),
+            (error("40P01", "deadlock detected"),                                Transient, No,          None),
+            (error("42P01", "relation \"holder\" does not exist"),               Transient, No,          None),
+            (error("42883", "function acquire does not exist"),                  Transient, No,          None),
+            (error("3F000", "schema \"distributed_lock\" does not exist"),       Transient, No,          None),
+            (fatal("42704", "unrecognized configuration parameter"),             Transient, No,          None),
+            (error("42501", "permission denied for table holder"),               Permanent, No,          None),
+            (error("42501", "permission denied for view pg_locks"),              Permanent, No,          None),
+            (error("42501", "row-level security hides all rows"),                Permanent, No,          None),
+            (fatal("28000", "no pg_hba.conf entry for host"),                    Transient, No,          Some(Login)),
+            (fatal("28000", "connection requires a valid client certificate"),   Transient, No,          Some(Login)),
+            (fatal("28000", "role \"shop\" does not exist"),                     Transient, No,          Some(UserAndPassword)),
+            (fatal("28P01", "password authentication failed"),                   Transient, No,          Some(UserAndPassword)),
+            (fatal("3D000", "database \"shop\" does not exist"),                 Transient, No,          Some(Database)),
+            (pgbouncer("database \"shop\" is disabled"),                         Transient, Unreachable, None),
+            (pgbouncer("database does not allow connections: shop"),             Transient, Unreachable, None),
+            (pgbouncer("too many connections for database \"shop\""),            Transient, Unreachable, None),
+            (pgbouncer("the database system is shutting down"),                  Transient, Unreachable, None),
+            (pgbouncer("no more connections allowed (max_client_conn)"),         Transient, Unreachable, None),
+            (pgbouncer("pgbouncer cannot connect to server"),                    Transient, Unreachable, None),
+            (pgbouncer("server conn crashed?"),                                  Transient, Unreachable, None),
+            (pgbouncer("query_wait_timeout"),                                    Transient, Unreachable, None),
+            (pgbouncer("server login has been failing, try again later"),        Transient, Unreachable, None),
+            (fatal("XX000", "Max client connections reached"),                   Transient, Unreachable, None),
+            (fatal("XX000", "Tenant or user not found"),                         Transient, No,          None),
+            (pgbouncer("no authentication method is found"),                     Transient, No,          None),
+            (pgbouncer("a text of a later version"),                             Transient, No,          None),
+            (pgbouncer("unsupported startup parameter: statement_timeout"),      Transient, No,          None),
+            (pgbouncer("SSL required"),                                          Transient, No,          None),
+            (pgbouncer("login rejected"),                                        Transient, No,          None),
+            (pgbouncer("server login failed: wrong password type"),              Transient, No,          None),
+            (pgbouncer("bouncer config error"),                                  Transient, No,          None),
+            (pgbouncer("no such user"),                                          Transient, No,          None),
+            (pgbouncer("no pg_hba.conf entry for host"),                         Transient, No,          None),
+            (pgbouncer("role \"shop\" does not exist"),                          Transient, No,          None),
+            (pgbouncer("role \"shop\" is not permitted to log in"),              Transient, No,          None),
+            (pgbouncer("unsupported startup parameter: options"),                Transient, No,          None),
+            (pgbouncer("SASL authentication failed"),                            Transient, No,          Some(UserAndPassword)),
+            (pgbouncer("no such database: shop"),                                Transient, No,          Some(Database)),
+            (pgbouncer("database \"shop\" does not exist"),                      Transient, No,          Some(Database)),
+            (pgbouncer("permission denied for database \"shop\""),               Transient, No,          Some(Database)),
+        ];
+        for (refusal, kind, away, part) in table {
+            let failure = refusal.classify();
+            assert_eq!((failure.kind, failure.away, refusal.wrong_part()), (kind, away, part), "{refusal:?}");
+        }
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn own_failures_are_classified() {
+        let table = [
+            (no_reply(Applied::Unknown),   Transient, Away::Silent),
+            (unusable_server("standby"),   Transient, Refusing),
+            (unusable_server("read-only"), Transient, Refusing),
+            (row_is_locked(),              Transient, No),
+            (unusable_server("pglite"),    Permanent, No),
+            (unusable_server("version"),   Permanent, No),
+            (unusable_server("encoding"),  Permanent, No),
+            (unreadable_reply(),           Permanent, No),
+        ];
+        for (failure, kind, away) in table {
+            assert_eq!((failure.kind, failure.away), (kind, away), "{}", failure.reason);
+        }
+    }
+}

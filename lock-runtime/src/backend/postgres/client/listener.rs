@@ -1,0 +1,222 @@
+//! Receives the notifications of other processes (`LISTEN`). One session of a manager does that,
+//! because PostgreSQL wakes every listening session of the database for each notification.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::try_join;
+use tokio::time::{sleep, timeout};
+
+use super::connection::{Connection, OPEN_TIMEOUT, PROBE_CHANNEL};
+use super::connector::Connector;
+use super::error::{classify, no_reply};
+use super::hosts::Hosts;
+use super::pool::{Kind, Pool};
+use super::requests::Request;
+use crate::backend::{Applied, BackendResult};
+use crate::background::backoff::JitteredBackoff;
+use crate::background::random::random_id;
+
+const CHANNEL: &str = "distributed_lock";
+/// Keep in sync with `listener_lock_class`. The role of `notifications_url` may not call that.
+const LISTENER_LOCK_CLASS: i32 = 1_819_239_278;
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+/// A standby then pings with every second poll.
+const PING_INTERVAL: Duration = Duration::from_secs(9);
+/// How long a test notification may take to arrive, after the server has confirmed it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delays before a `notifications_url` that has delivered nothing is tried again.
+const MIN_PROBE_DELAY: Duration = Duration::from_secs(10);
+const MAX_PROBE_DELAY: Duration = Duration::from_secs(600);
+
+/// Receives notifications until the future is dropped.
+pub(crate) async fn run(connector: Arc<Connector>, pool: Arc<Pool>) {
+    let listener = Listener { connector, pool };
+    let Some(hosts) = &listener.connector.direct else {
+        listener.follow_renewals().await;
+        return tracing::info!(
+            "PostgreSQL is behind a pooler, so waiting calls poll for the lock; to avoid polling, set \
+             `notifications_url` to a URL that bypasses the pooler"
+        );
+    };
+    loop {
+        // Until the second URL has delivered a notification, behave as if there were none.
+        let connection = tokio::select! {
+            connection = listener.open_direct(hosts) => connection,
+            never = listener.follow_renewals().then(|()| pending()) => never,
+        };
+        listener.listen_directly(connection).await;
+        sleep(MIN_RECONNECT_DELAY).await;
+    }
+}
+
+struct Listener {
+    connector: Arc<Connector>,
+    pool: Arc<Pool>,
+}
+
+impl Listener {
+    /// Listens on the session that renewals take. The server notifies a session only between its
+    /// statements, and renewals wait for nobody.
+    ///
+    /// Returns if there is a pooler. It accepts `LISTEN`, but then lends the server's session to
+    /// other clients.
+    async fn follow_renewals(&self) {
+        let mut delays = reconnect_backoff();
+        loop {
+            self.connector.topics.until_subscribed().await;
+            // Other requests report the failures of the main URL.
+            if let Ok(connection) = self.renewal_session().await {
+                if connection.is_pooled {
+                    return;
+                }
+                if self.listen_beside_renewals(connection).await.is_ok() {
+                    delays = reconnect_backoff();
+                }
+            }
+            sleep(delays.next()).await;
+        }
+    }
+
+    async fn renewal_session(&self) -> BackendResult<Arc<Connection>> {
+        self.pool.connect(Kind::Renewal, OPEN_TIMEOUT * 3).await?;
+        let session = self.pool.renewal_session.borrow().upgrade();
+        session.ok_or_else(|| no_reply(Applied::No))
+    }
+
+    /// Listens until renewals take another session. Returns an error if it could not begin.
+    async fn listen_beside_renewals(&self, connection: Arc<Connection>) -> BackendResult<()> {
+        let mut session = self.pool.renewal_session.subscribe();
+        let _listening = Listening::begin(&self.connector, connection)
+            .await
+            .inspect_err(|_| self.ping())?;
+        loop {
+            tokio::select! {
+                _ = session.changed() => return Ok(()),
+                () = self.until_ping() => self.ping(),
+            }
+        }
+    }
+
+    /// Makes the pool replace the renewals' session if it is silent or read-only.
+    fn ping(&self) {
+        let namespace = self.connector.namespace.as_deref();
+        drop(
+            self.pool
+                .send(Kind::Renewal, Request::Register { namespace }.into(), OPEN_TIMEOUT),
+        );
+    }
+
+    /// Pings only when a subscriber polls anyway, so that a serverless database can sleep.
+    async fn until_ping(&self) {
+        sleep(PING_INTERVAL).await;
+        self.connector.topics.used.notified().await;
+    }
+
+    /// Returns a connection to `notifications_url` on which a notification has arrived.
+    async fn open_direct(&self, hosts: &Hosts) -> Connection {
+        let mut after_failure = reconnect_backoff();
+        let mut after_silence = JitteredBackoff::new(MIN_PROBE_DELAY, MAX_PROBE_DELAY);
+        let mut reported = None;
+        loop {
+            self.connector.topics.until_subscribed().await;
+            let Ok(sender) = self.renewal_session().await else {
+                sleep(after_failure.next()).await;
+                continue;
+            };
+            let (problem, reason, delay) = match self.probe_direct(hosts, sender).await {
+                Ok(Some(connection)) => return connection,
+                Ok(None) => (
+                    "`notifications_url` delivers no notifications, so it is not used; point it at the database of \
+                     `url`, without a pooler in between",
+                    None,
+                    after_silence.next(),
+                ),
+                Err(failure) => (
+                    "could not connect to `notifications_url`, so waiting calls may have to poll for the lock",
+                    Some(failure.reason),
+                    after_failure.next(),
+                ),
+            };
+            if reported.replace(problem) != Some(problem) {
+                tracing::warn!(reason, "{problem}");
+            }
+            sleep(delay).await;
+        }
+    }
+
+    /// Returns `None` if a test notification does not arrive. It is sent through the main URL,
+    /// because a session gets its own ones even behind a pooler, or in the wrong database.
+    async fn probe_direct(&self, hosts: &Hosts, sender: Arc<Connection>) -> BackendResult<Option<Connection>> {
+        let connection = hosts.connect(&self.connector.topics, OPEN_TIMEOUT * 2).await?;
+        self.connector.hosts.close_with_primary(&connection);
+        execute(&connection, &format!("LISTEN {PROBE_CHANNEL}")).await?;
+        in_time(sender.send_probe_to(&connection))
+            .await
+            .inspect_err(|_| self.ping())?;
+        let arrived = timeout(PROBE_TIMEOUT + connection.round_trip, connection.probed.cancelled()).await;
+        Ok(arrived.is_ok().then_some(connection))
+    }
+
+    /// Listens until the connection fails.
+    async fn listen_directly(&self, connection: Connection) {
+        let connection = Arc::new(connection);
+        let Ok(_listening) = Listening::begin(&self.connector, Arc::clone(&connection)).await else {
+            return;
+        };
+        while connection.closed.run_until_cancelled(self.until_ping()).await.is_some() {
+            // A demoted primary may stay up, but sends no more notifications.
+            let is_read_only = connection.select("SELECT current_setting('transaction_read_only')::bool");
+            if !matches!(in_time(is_read_only).await, Ok(false)) {
+                return;
+            }
+        }
+    }
+}
+
+/// Tells the subscribers and the server that notifications arrive, until it is dropped.
+struct Listening<'a> {
+    connector: &'a Connector,
+    connection: Arc<Connection>,
+}
+
+impl<'a> Listening<'a> {
+    async fn begin(connector: &'a Connector, connection: Arc<Connection>) -> BackendResult<Self> {
+        let listening = Self { connector, connection };
+        // Each session has its own number, because the server may keep a broken one for minutes.
+        let id = (random_id().as_fields().0 >> 1).cast_signed();
+        let lock = format!("SELECT pg_try_advisory_lock({LISTENER_LOCK_CLASS}, {id})");
+        // This goes last, so that `pg_stat_activity` shows what the session is for.
+        let listen = format!("LISTEN {CHANNEL}");
+        let connection = &listening.connection;
+        try_join(execute(connection, &lock), execute(connection, &listen)).await?;
+        connector.topics.set_listener(Some(id));
+        Ok(listening)
+    }
+}
+
+impl Drop for Listening<'_> {
+    fn drop(&mut self) {
+        if self.connector.topics.is_listening() {
+            self.connector.topics.set_listener(None);
+        }
+        // The first poll sends this. If it fails, notifications only arrive twice.
+        let unlisten = "UNLISTEN *; SELECT pg_advisory_unlock_all()";
+        drop(self.connection.client.batch_execute(unlisten).now_or_never());
+    }
+}
+
+async fn execute(connection: &Connection, statement: &str) -> BackendResult<()> {
+    in_time(async { connection.client.batch_execute(statement).await.map_err(classify) }).await
+}
+
+async fn in_time<T>(query: impl Future<Output = BackendResult<T>>) -> BackendResult<T> {
+    timeout(OPEN_TIMEOUT, query).await.map_err(|_| no_reply(Applied::No))?
+}
+
+fn reconnect_backoff() -> JitteredBackoff {
+    JitteredBackoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY)
+}

@@ -1,0 +1,439 @@
+//! [`Dispatcher`]: the task that owns the sessions. It carries out what the [`rules`] decide.
+//!
+//! A request takes the session of its purpose. If that is missing or silent, a [`Recovery`] logs
+//! in. If the login fails or is slow, the purpose borrows a session that has just answered.
+//!
+//! The task alternates between two steps. [`Dispatcher::advance`] does all that is due, and
+//! [`Dispatcher::poll_events`] handles the replies and logins.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+
+use futures_util::future::OptionFuture;
+use serde_json::Value;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::entry::Entry;
+use super::purpose::{ByPurpose, Kind, Purpose};
+use super::queue::{Queued, fail};
+use super::recovery::{self, Candidate, Recovery, SilentSession};
+use super::rules::{self, AfterFailure, Demand, Expiry, Failure, MAX_SILENCE, Route};
+use super::session::{self, Session, Statement};
+use super::state::State;
+use crate::backend::postgres::client::connection::Connection;
+use crate::backend::postgres::client::connector::Connector;
+use crate::backend::postgres::client::error::{Scope, scope_of};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind};
+use crate::background::clock::Clock;
+use crate::background::log_throttle::LogThrottle;
+use crate::health::latency::MAX_STALL_TIMEOUT;
+
+pub(super) struct Dispatcher {
+    connector: Arc<Connector>,
+    entries: ByPurpose<Entry>,
+    /// Tells the listener which session renewals take.
+    renewal_session: watch::Sender<Weak<Connection>>,
+    sharing_warnings: LogThrottle,
+}
+
+impl Dispatcher {
+    pub(super) fn new(connector: &Arc<Connector>, renewal_session: watch::Sender<Weak<Connection>>) -> Self {
+        Self {
+            connector: Arc::clone(connector),
+            entries: ByPurpose::default(),
+            renewal_session,
+            sharing_warnings: LogThrottle::default(),
+        }
+    }
+
+    /// Serves requests until the pool is dropped.
+    pub(super) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Queued>) {
+        loop {
+            while let Ok(request) = requests.try_recv() {
+                self.push(request);
+            }
+            let wake_at = self.advance(Instant::now());
+            // All branches are cancel safe.
+            tokio::select! {
+                biased;
+                () = poll_fn(|context| self.poll_events(context)) => {}
+                request = requests.recv() => match request {
+                    Some(request) => self.push(request),
+                    None => break,
+                },
+                Some(()) = OptionFuture::from(wake_at.map(sleep_until)) => {}
+            }
+        }
+        for owner in Purpose::BY_URGENCY {
+            self.close(owner);
+        }
+    }
+
+    fn push(&mut self, request: Queued) {
+        self.entries[Purpose::of(request.kind)].queue.push(request);
+    }
+
+    /// Does all that is due. Returns when more will be.
+    fn advance(&mut self, now: Instant) -> Option<Instant> {
+        let mut wake_up = WakeUp { now, earliest: None };
+        for owner in Purpose::BY_URGENCY {
+            self.expire(owner, now);
+        }
+        self.divert_reads();
+        self.divert_extensions(now);
+        for purpose in Purpose::BY_URGENCY {
+            self.recover(purpose, now, &mut wake_up);
+        }
+        self.publish_renewal_session(now);
+        for sender in Purpose::BY_URGENCY {
+            if let Some(due) = self.send(sender, now) {
+                wake_up.at(due);
+            }
+        }
+        for entry in self.entries.values() {
+            if let Some(timeouts) = entry.session.as_ref().and_then(Session::timeouts) {
+                // Nothing else wakes this task while a reply is arriving.
+                wake_up.at(now + MAX_STALL_TIMEOUT);
+                wake_up.at(timeouts.silent_at);
+                wake_up.at(timeouts.deadline);
+                wake_up.at(timeouts.deadline + MAX_SILENCE);
+            }
+        }
+        wake_up.earliest
+    }
+
+    /// Returns the entry whose session the requests of `purpose` take.
+    fn carrier(&self, purpose: Purpose) -> &Entry {
+        &self.entries[self.entries[purpose].lender().unwrap_or(purpose)]
+    }
+
+    /// Fails the requests that have timed out, and closes the session if its time has come.
+    fn expire(&mut self, owner: Purpose, now: Instant) {
+        let Some(session) = &mut self.entries[owner].session else {
+            return;
+        };
+        if session.notice_download(now) {
+            self.connector.record_download();
+        }
+        match rules::expiry(session.progress(now)) {
+            Expiry::Keep => {}
+            Expiry::Abandon => session.abandon(),
+            Expiry::Close => self.close(owner),
+        }
+    }
+
+    fn close(&mut self, owner: Purpose) {
+        let Some(session) = self.entries[owner].session.take() else {
+            return;
+        };
+        if session.connection.closed.is_cancelled() {
+            // The server may have restarted, so make the manager renew its leases, if it has any.
+            self.connector.data_loss_epoch.send_modify(|count| *count += 1);
+        }
+        session.close();
+        // The cause may be a failover, so any later login may lead to another server.
+        for purpose in Purpose::BY_URGENCY {
+            let entry = &mut self.entries[purpose];
+            if entry.session.is_none() {
+                entry.may_be_another_server = true;
+            }
+        }
+    }
+
+    /// While the job queue is locked, each change in flight waits for its own lock timeout. Reads
+    /// and results need no such lock, so they go with the lock requests, one batch at a time.
+    fn divert_reads(&mut self) {
+        let jobs = &mut self.entries.jobs;
+        let Some(session) = &mut jobs.session else {
+            return;
+        };
+        let is_change_next = jobs.queue.first().is_some_and(|first| first.kind.locks_job_queue());
+        let would_wait = session.is_blocked() && (is_change_next || session.is_running(Kind::locks_job_queue));
+        if !would_wait {
+            return;
+        }
+        session.give_up(Kind::can_pass_job_queue);
+        if let Some(session) = &self.carrier(Purpose::Locks).session
+            && session.awaited().any(|statement| statement.kind.can_pass_job_queue())
+        {
+            return;
+        }
+        let ByPurpose { jobs, locks, .. } = &mut self.entries;
+        jobs.queue.move_to(&mut locks.queue, Kind::can_pass_job_queue);
+    }
+
+    /// Behind a slow transfer, job leases could expire. So their extensions go with the lock
+    /// requests meanwhile. One that is in flight is given up, and its caller repeats it.
+    fn divert_extensions(&mut self, now: Instant) {
+        let ByPurpose { jobs, locks, .. } = &mut self.entries;
+        if let Some(session) = &mut jobs.session
+            && session.has_slow_transfer(now)
+            && locks.lender() != Some(Purpose::Jobs)
+        {
+            let is_extension = |kind| kind == Kind::JobExtension;
+            session.give_up(is_extension);
+            jobs.queue.move_to(&mut locks.queue, is_extension);
+        }
+    }
+
+    /// Looks for a session while that of `purpose` is missing or silent, and a request needs it.
+    fn recover(&mut self, purpose: Purpose, now: Instant, wake_up: &mut WakeUp) {
+        if !self.entries[purpose].state(now).needs_replacement() {
+            self.entries[purpose].recovery = None;
+            return;
+        }
+        if let Some(lender) = self.entries[purpose].lender()
+            && self.entries[lender].state(now) != State::Ready
+            && let Some(recovery) = &mut self.entries[purpose].recovery
+        {
+            recovery.end_loan();
+        }
+        self.entries[purpose].queue.skip_withdrawn();
+        let Some(patience) = rules::login_patience(self.demand(purpose)) else {
+            return;
+        };
+        let candidates = self.candidates(now);
+        let entry = &mut self.entries[purpose];
+        let silent = entry.session.as_ref().and_then(SilentSession::of);
+        let recovery = entry.recovery.get_or_insert_with(|| Recovery::new(now + patience));
+        if let Some(due) = recovery.log_in(&self.connector, silent.as_ref(), now) {
+            wake_up.at(due);
+        }
+        if let Some(due) = recovery.search(candidates, silent.as_ref(), now) {
+            wake_up.at(due);
+        }
+    }
+
+    fn demand(&self, purpose: Purpose) -> Demand {
+        let entry = &self.entries[purpose];
+        let first_timeout = |sender: Purpose| Some(self.entries[sender].queue.first()?.timeout);
+        Demand {
+            queued: first_timeout(purpose),
+            queued_by_lender: entry.lender().and_then(first_timeout),
+            in_flight: entry.session.as_ref().and_then(Session::shortest_timeout),
+        }
+    }
+
+    /// Returns the sessions that may be borrowed, the preferred one first.
+    fn candidates(&self, now: Instant) -> Vec<Candidate> {
+        let states = ByPurpose::from_fn(|owner| self.entries[owner].state(now));
+        let mut candidates = Vec::new();
+        for lender in rules::lenders(states) {
+            if let Some(session) = &self.entries[lender].session {
+                let connection = Arc::clone(&session.connection);
+                candidates.push(Candidate { lender, connection });
+            }
+        }
+        candidates
+    }
+
+    fn publish_renewal_session(&self, now: Instant) {
+        let current = match &self.carrier(Purpose::Renewals).session {
+            Some(session) if session.state(now) != State::Abandoned => Arc::downgrade(&session.connection),
+            _ => Weak::new(),
+        };
+        if !self.renewal_session.borrow().ptr_eq(&current) {
+            self.renewal_session.send_replace(current);
+        }
+    }
+
+    /// Sends the batches of `sender` that are due. Returns when the next one will be, unless it
+    /// waits for an event.
+    fn send(&mut self, sender: Purpose, now: Instant) -> Option<Instant> {
+        while !self.entries[sender].queue.is_empty() {
+            let pool = ByPurpose::from_fn(|purpose| self.entries[purpose].summary(now));
+            let route = rules::route(sender, &pool)?;
+            let owner = match route {
+                Route::Own => {
+                    let entry = &self.entries[sender];
+                    let due = entry.session.as_ref()?.next_send(&entry.queue, now)?;
+                    if due > now {
+                        return Some(due);
+                    }
+                    sender
+                }
+                Route::Shared(owner) => owner,
+            };
+            debug_assert!(
+                self.entries[owner].recovery.is_none(),
+                "a purpose whose session is ready neither logs in nor borrows"
+            );
+            let size = self.entries[owner].session.as_ref()?.batch_size();
+            let requests = self.entries[sender].queue.next_batch(size);
+            self.entries[owner].session.as_mut()?.send(requests, sender, route);
+            debug_assert!(
+                self.entries.values().filter(|entry| entry.carries(sender)).count() <= 1,
+                "the requests of a purpose are in flight on one session at a time"
+            );
+        }
+        None
+    }
+
+    /// Handles all replies and logins that are ready. Is ready itself if there was one.
+    fn poll_events(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let mut progress = Poll::Pending;
+        for purpose in Purpose::BY_URGENCY {
+            while let Some(session) = &mut self.entries[purpose].session
+                && let Some(event) = session.poll_event(context)
+            {
+                progress = Poll::Ready(());
+                self.on_session_event(purpose, event);
+            }
+            if let Some(recovery) = &mut self.entries[purpose].recovery
+                && let Some(event) = recovery.poll_event(context)
+            {
+                progress = Poll::Ready(());
+                self.on_recovery_event(purpose, event);
+            }
+        }
+        progress
+    }
+
+    fn on_session_event(&mut self, owner: Purpose, event: session::Event) {
+        match event {
+            session::Event::Reply(statement, reply) => {
+                // Even an error shows that the session is not silent.
+                self.entries[owner].recovery = None;
+                // The error of a statement that was given up is probably the answer to our cancel.
+                let is_served = match &reply {
+                    Ok(_) => true,
+                    Err(error) => statement.is_awaited() && !error.is_away(),
+                };
+                if is_served {
+                    self.connector.record_reply();
+                }
+                let error = reply.as_ref().err();
+                if statement.kind == Kind::Lock && error.is_none_or(|error| error.away == Away::No) {
+                    self.connector.hosts.record_answer(error);
+                }
+                match reply {
+                    Ok(replies) => self.on_success(owner, statement, replies),
+                    Err(error) => self.on_failure(owner, statement, error),
+                }
+            }
+            session::Event::Closed => self.close(owner),
+        }
+    }
+
+    fn on_success(&mut self, owner: Purpose, statement: Statement, replies: Vec<Value>) {
+        if statement.is_awaited()
+            && let Some(session) = &self.entries[owner].session
+            && !session.has_had_transfer_since(statement.sent)
+            && let Some(background) = self.connector.background.get()
+        {
+            background.latency.record(statement.sent.elapsed());
+        }
+        statement.deliver(replies);
+        // This makes the manager renew all leases. If it were done at the login, a failing renewal
+        // would cause a login and another renewal, in a tight loop.
+        let entry = &mut self.entries[owner];
+        entry.has_doubted_error = false;
+        if entry.may_be_another_server {
+            entry.may_be_another_server = false;
+            self.connector.data_loss_epoch.send_modify(|count| *count += 1);
+        }
+    }
+
+    fn on_failure(&mut self, owner: Purpose, statement: Statement, mut error: BackendError) {
+        let mut scope = scope_of(&error);
+        // An error that does not name its statement may be another client's. It ends a call only if
+        // a new session gets one too.
+        let entry = &mut self.entries[owner];
+        if error.kind.is_final() && error.applied == Applied::Unknown && !entry.has_doubted_error {
+            entry.has_doubted_error = true;
+            error.kind = BackendErrorKind::Transient;
+            scope = Scope::Session;
+        }
+        let applied = error.applied;
+        fail(statement.requests, error);
+        let Some(session) = &mut self.entries[owner].session else {
+            return;
+        };
+        let failure = Failure {
+            scope,
+            applied,
+            is_borrowed: Purpose::of(statement.kind) != owner,
+            is_closing: session.is_closing(),
+        };
+        match rules::after_failure(failure) {
+            AfterFailure::Keep => {}
+            AfterFailure::BeginClosing => session.begin_closing(),
+            AfterFailure::Close => self.close(owner),
+        }
+    }
+
+    fn on_recovery_event(&mut self, purpose: Purpose, event: recovery::Event) {
+        debug_assert!(
+            self.entries[purpose].state(Instant::now()).needs_replacement(),
+            "a session that answers is neither replaced nor abandoned"
+        );
+        match event {
+            recovery::Event::LoggedIn(connection) => {
+                self.close(purpose);
+                let entry = &mut self.entries[purpose];
+                entry.session = Some(Session::new(*connection));
+                entry.recovery = None;
+            }
+            recovery::Event::LoginFailed => {}
+            recovery::Event::LenderFound => {
+                let entry = &mut self.entries[purpose];
+                debug_assert_ne!(entry.lender(), Some(purpose), "a purpose does not borrow from itself");
+                if let Some(silent) = &mut entry.session
+                    && silent.is_awaited()
+                {
+                    silent.abandon();
+                }
+            }
+            recovery::Event::NoLender => {
+                // A session whose reply may still come is perhaps only slow, so the requests wait.
+                if !self.entries.values().any(Entry::is_awaited) {
+                    self.fail_waiting(purpose);
+                }
+            }
+        }
+        if self.entries[purpose].lender().is_some() {
+            self.warn_of_sharing(purpose);
+        }
+    }
+
+    /// Gives the waiting requests the error of the last login, unless another one is under way.
+    fn fail_waiting(&mut self, purpose: Purpose) {
+        let entry = &mut self.entries[purpose];
+        let Some(mut error) = entry.recovery.as_mut().and_then(Recovery::take_login_error) else {
+            return;
+        };
+        error.applied = Applied::No;
+        entry.queue.fail_all(error);
+        // The callers have their own backoff, so the next request logs in at once.
+        entry.recovery = None;
+    }
+
+    fn warn_of_sharing(&mut self, borrower: Purpose) {
+        if let Some(recovery) = &mut self.entries[borrower].recovery
+            && let Some(error) = recovery.take_login_error()
+            && self.sharing_warnings.is_due(Clock::Real.now())
+        {
+            tracing::warn!(
+                reason = error.reason,
+                "could not open another connection to PostgreSQL, so locks, renewals and jobs share the open \
+                 sessions, and can delay each other"
+            );
+        }
+    }
+}
+
+/// Finds the first of several times that is still to come.
+struct WakeUp {
+    now: Instant,
+    earliest: Option<Instant>,
+}
+
+impl WakeUp {
+    fn at(&mut self, time: Instant) {
+        if time > self.now && self.earliest.is_none_or(|earliest| time < earliest) {
+            self.earliest = Some(time);
+        }
+    }
+}

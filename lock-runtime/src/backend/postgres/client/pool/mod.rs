@@ -1,0 +1,163 @@
+//! [`Pool`]: the three sessions of a manager.
+//!
+//! Locks, renewals and jobs each have an [`entry`] with a [`queue`] and a [`session`]. Requests
+//! that arrive while a statement is running are batched into the next one. They share one disk
+//! flush, so a few sessions do the work of many.
+//!
+//! The [`rules`] say which session a batch takes, and when a session is opened, borrowed or closed.
+//! They go by the [`state`] of each session, and the [`dispatcher`] applies them.
+
+mod dispatcher;
+mod entry;
+mod pacer;
+mod purpose;
+mod queue;
+mod recovery;
+mod rules;
+mod session;
+mod state;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use self::dispatcher::Dispatcher;
+pub(crate) use self::purpose::Kind;
+use self::queue::Queued;
+use super::connection::Connection;
+use super::connector::Connector;
+use super::error::{no_reply, unreadable_reply};
+use super::json;
+use super::statements::Encoded;
+use crate::backend::transfer::TRANSFER_GRACE;
+use crate::backend::{Applied, Away, BackendResult, runtime_ended};
+use crate::background::clock::BootInstant;
+use crate::background::runtime::{Deadline, Elapsed};
+
+pub(crate) struct Pool {
+    connector: Arc<Connector>,
+    /// The channel to the task that owns the sessions. The first request spawns that task, and
+    /// dropping this sender stops it.
+    requests: OnceLock<mpsc::UnboundedSender<Queued>>,
+    /// The session that renewals take now.
+    pub(super) renewal_session: watch::Sender<Weak<Connection>>,
+}
+
+/// A handle to await the reply to a request that is queued in a [`Pool`] or running on the
+/// server.
+pub(crate) struct PendingReply {
+    connector: Arc<Connector>,
+    kind: Kind,
+    deadline: Deadline,
+    timeout: Duration,
+    /// See [`Queued::is_taken`].
+    is_taken: Arc<AtomicBool>,
+    reply: oneshot::Receiver<BackendResult<Value>>,
+}
+
+impl Pool {
+    pub(super) fn new(connector: &Arc<Connector>) -> Self {
+        Self {
+            renewal_session: watch::Sender::default(),
+            connector: Arc::clone(connector),
+            requests: OnceLock::new(),
+        }
+    }
+
+    /// Queues a request, which is sent even if nobody awaits the reply.
+    pub(crate) fn send(&self, kind: Kind, request: Encoded, timeout: Duration) -> BackendResult<PendingReply> {
+        let background = self.connector.background.get().ok_or_else(runtime_ended)?;
+        let requests = self.requests.get_or_init(|| {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            background.spawn(Dispatcher::new(&self.connector, self.renewal_session.clone()).run(receiver));
+            sender
+        });
+        let (sender, reply) = oneshot::channel();
+        let is_taken = Arc::default();
+        let deadline = Deadline::after(&background, timeout);
+        let request = Queued {
+            kind,
+            request,
+            timeout,
+            is_taken: Arc::clone(&is_taken),
+            reply: sender,
+        };
+        requests.send(request).map_err(|_| runtime_ended())?;
+        Ok(PendingReply {
+            connector: Arc::clone(&self.connector),
+            kind,
+            deadline,
+            timeout,
+            is_taken,
+            reply,
+        })
+    }
+
+    /// Waits until there is a session for this kind of request.
+    pub(crate) async fn connect(&self, kind: Kind, timeout: Duration) -> BackendResult<()> {
+        self.request(kind, Encoded::default(), timeout).await
+    }
+
+    /// Queues a request immediately, rather than when the future is first polled.
+    pub(crate) fn request<T: DeserializeOwned>(
+        &self,
+        kind: Kind,
+        request: Encoded,
+        timeout: Duration,
+    ) -> impl Future<Output = BackendResult<T>> + use<T> {
+        reply(self.send(kind, request, timeout))
+    }
+}
+
+async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> BackendResult<T> {
+    pending?.wait().await
+}
+
+impl PendingReply {
+    /// Waits for the reply. This is cancel safe, and also works outside a tokio runtime.
+    pub(crate) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
+        loop {
+            match self.deadline.limit(&mut self.reply).await {
+                Ok(Ok(reply)) => return json::decode(reply?).ok_or_else(unreadable_reply),
+                Err(Elapsed) if self.wait_for_transfer() => {}
+                Ok(Err(_)) | Err(Elapsed) => break,
+            }
+        }
+        let mut failure = if self.withdraw() {
+            self.connector.not_sent()
+        } else if self.kind == Kind::Lock {
+            self.connector.hosts.explain_timeout(no_reply(Applied::Unknown))
+        } else {
+            no_reply(Applied::Unknown)
+        };
+        // Earlier replies do not count, because the server may have stopped just after them.
+        let last_reply = BootInstant::from_nanos(self.connector.last_reply.load(Ordering::Relaxed));
+        if failure.away == Away::Silent && last_reply > self.deadline.at().minus(self.timeout / 2) {
+            failure.away = Away::Slow;
+            failure.reason += "; other requests were answered meanwhile, so this connection may be overloaded";
+        }
+        Err(failure)
+    }
+
+    /// Postpones the deadline while a large reply is arriving, which may be ahead of the request's
+    /// own. Returns false if there is none.
+    fn wait_for_transfer(&mut self) -> bool {
+        let runtime = self.deadline.runtime();
+        let last_seen = BootInstant::from_nanos(self.connector.last_download.load(Ordering::Relaxed));
+        let left = last_seen.plus(TRANSFER_GRACE).since(runtime.clock.now());
+        let is_postponed = self.kind.waits_for_transfers() && !left.is_zero() && !runtime.is_stopped();
+        if is_postponed {
+            self.deadline = Deadline::after(runtime, left);
+        }
+        is_postponed
+    }
+
+    /// Cancels the request if it is still unsent. Returns false if it is too late.
+    pub(crate) fn withdraw(&self) -> bool {
+        !self.is_taken.swap(true, Ordering::AcqRel)
+    }
+}

@@ -1,0 +1,366 @@
+//! The dispatcher's choices, as pure functions. Each has a table as its test.
+//!
+//! - [`route`]: which session carries the next batch of a purpose.
+//! - [`login_patience`] and [`login_delay`]: when a session is opened.
+//! - [`lenders`]: which sessions may be borrowed meanwhile.
+//! - [`after_failure`] and [`expiry`]: when a session is closed.
+//!
+//! Sessions are closed reluctantly, because a full server may not give us another.
+
+use std::time::Duration;
+
+use super::purpose::Purpose::{self, Jobs, Locks, Renewals};
+use super::purpose::{ByPurpose, Kind};
+use super::state::State;
+use crate::backend::Applied;
+use crate::backend::postgres::client::error::Scope;
+use crate::health::latency::Latency;
+
+/// The order in which sessions are borrowed. Renewals should keep theirs to themselves, and the
+/// statements of jobs are the slowest.
+const LENDERS: [Purpose; 3] = [Locks, Renewals, Jobs];
+/// How often a purpose that has borrowed a session asks for its own.
+const BORROWER_LOGIN_INTERVAL: Duration = Duration::from_secs(10);
+/// A session that stays silent this long after its requests have timed out is closed even without a
+/// replacement, because it may be what fills the server.
+pub(super) const MAX_SILENCE: Duration = Duration::from_secs(30);
+
+/// What [`route`] knows of one purpose.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Summary {
+    /// The state of its own session.
+    pub(super) state: State,
+    /// Whose session it has borrowed.
+    pub(super) lender: Option<Purpose>,
+    /// The purposes whose requests wait for a reply on its own session.
+    pub(super) carries: ByPurpose<bool>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    /// The purpose has its session to itself, so its statements may be pipelined.
+    Own,
+    /// Several purposes use the session of this one.
+    Shared(Purpose),
+}
+
+/// Returns where the next batch of `sender` goes, or `None` if it must wait.
+pub(super) fn route(sender: Purpose, pool: &ByPurpose<Summary>) -> Option<Route> {
+    let owner = pool[sender].lender.unwrap_or(sender);
+    if pool[owner].state != State::Ready {
+        return None;
+    }
+    // The requests of a purpose are in flight on one session at a time. Otherwise an acquire could
+    // overtake a release, and find its own manager's lock still held.
+    let is_in_flight_elsewhere = Purpose::BY_URGENCY
+        .into_iter()
+        .any(|other| other != owner && pool[other].carries[sender]);
+    if is_in_flight_elsewhere {
+        return None;
+    }
+    let is_lent = pool.values().any(|other| other.lender == Some(owner));
+    if !is_lent {
+        return Some(Route::Own);
+    }
+    // Without pipelining on a shared session, a renewal waits for at most one statement of each
+    // other purpose.
+    if pool[owner].carries[sender] {
+        return None;
+    }
+    Some(Route::Shared(owner))
+}
+
+/// Returns true for a batch of job requests that may have locks or renewals behind it. The server
+/// must not let it wait long for the job queue.
+pub(super) fn needs_short_lock_timeout(kind: Kind, sender: Purpose, route: Route) -> bool {
+    let is_alone_with_jobs = sender == Jobs && route == Route::Own;
+    Purpose::of(kind) == Jobs && !is_alone_with_jobs
+}
+
+/// The timeouts of the requests that a purpose's missing or silent session holds up.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Demand {
+    /// That of the first request in its queue.
+    pub(super) queued: Option<Duration>,
+    /// That of the first request in its lender's queue, which is not pipelined until the loan ends.
+    pub(super) queued_by_lender: Option<Duration>,
+    /// The shortest one of a statement on the silent session.
+    pub(super) in_flight: Option<Duration>,
+}
+
+/// Returns how long a login may take before a lender is looked for. Returns `None` if there is to
+/// be no login, so that an idle manager stays silent.
+pub(super) fn login_patience(demand: Demand) -> Option<Duration> {
+    let timeouts = [demand.queued, demand.queued_by_lender, demand.in_flight];
+    let shortest = timeouts.into_iter().flatten().min()?;
+    Some(Latency::default().stall_timeout(shortest))
+}
+
+/// Returns the time from a failed login to the next.
+pub(super) fn login_delay(backoff: Duration, lender: Option<Purpose>) -> Duration {
+    match lender {
+        Some(_) => BORROWER_LOGIN_INTERVAL,
+        None => backoff,
+    }
+}
+
+/// Returns the purposes whose sessions may be borrowed, the preferred one first.
+pub(super) fn lenders(states: ByPurpose<State>) -> impl Iterator<Item = Purpose> {
+    LENDERS
+        .into_iter()
+        .filter(move |lender| states[*lender] == State::Ready)
+}
+
+/// A statement that has failed, and its session.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Failure {
+    pub(super) scope: Scope,
+    pub(super) applied: Applied,
+    /// True if the session was opened for another kind of request.
+    pub(super) is_borrowed: bool,
+    pub(super) is_closing: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AfterFailure {
+    Keep,
+    /// Close the session when its other statements have finished, so that their outcome is known.
+    BeginClosing,
+    Close,
+}
+
+/// Closes a session only if a new login may cure the error.
+pub(super) fn after_failure(failure: Failure) -> AfterFailure {
+    match failure.scope {
+        Scope::Statement => AfterFailure::Keep,
+        // Otherwise the retries of one request would borrow and close every session.
+        Scope::Unknown if failure.is_borrowed => AfterFailure::Keep,
+        _ if failure.applied == Applied::No && !failure.is_closing => AfterFailure::BeginClosing,
+        _ => AfterFailure::Close,
+    }
+}
+
+/// How far a session is with its statements.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Progress {
+    pub(super) is_closing: bool,
+    /// True if a request waits for a reply.
+    pub(super) is_awaited: bool,
+    /// For how long all statements in flight have been past their timeouts.
+    pub(super) overdue: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expiry {
+    Keep,
+    /// Fail the requests and cancel their statements, but keep the session.
+    Abandon,
+    Close,
+}
+
+/// Returns what the passing of time does to a session.
+pub(super) fn expiry(progress: Progress) -> Expiry {
+    match progress.overdue {
+        None if progress.is_closing && !progress.is_awaited => Expiry::Close,
+        None => Expiry::Keep,
+        Some(overdue) if progress.is_closing || overdue >= MAX_SILENCE => Expiry::Close,
+        Some(_) if progress.is_awaited => Expiry::Abandon,
+        Some(_) => Expiry::Keep,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use State::{Abandoned, Closing, Missing, Ready, Silent};
+
+    use super::*;
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    fn by_purpose<T>([locks, renewals, jobs]: [T; 3]) -> ByPurpose<T> {
+        ByPurpose { locks, renewals, jobs }
+    }
+
+    fn is(state: State) -> Summary {
+        Summary {
+            state,
+            lender: None,
+            carries: ByPurpose::default(),
+        }
+    }
+
+    impl Summary {
+        fn borrows(mut self, lender: Purpose) -> Self {
+            self.lender = Some(lender);
+            self
+        }
+
+        fn with(mut self, sender: Purpose) -> Self {
+            self.carries[sender] = true;
+            self
+        }
+    }
+
+    const WAIT: Option<Route> = None;
+    const OWN: Option<Route> = Some(Route::Own);
+    const LOCKS: Option<Route> = Some(Route::Shared(Locks));
+    const RENEWALS: Option<Route> = Some(Route::Shared(Renewals));
+
+    /// Each row has the sessions of locks, renewals and jobs, and then their routes.
+    #[track_caller]
+    fn assert_routes(table: &[([Summary; 3], [Option<Route>; 3])]) {
+        for (pool, expected) in table {
+            let pool = by_purpose(*pool);
+            let routes = ByPurpose::from_fn(|sender| route(sender, &pool));
+            assert_eq!(routes, by_purpose(*expected), "{pool:?}");
+        }
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn only_ready_session_takes_requests() {
+        let ready = is(Ready);
+        let borrower = is(Missing).borrows(Locks);
+        assert_routes(&[
+            ([ready,                         ready,                ready],       [OWN,      OWN,      OWN]),
+            ([ready.with(Locks),             ready.with(Renewals), is(Missing)], [OWN,      OWN,      WAIT]),
+            ([is(Closing),                   is(Abandoned),        is(Silent)],  [WAIT,     WAIT,     WAIT]),
+            ([ready,                         ready,                borrower],    [LOCKS,    OWN,      LOCKS]),
+            ([is(Closing),                   ready,                borrower],    [WAIT,     OWN,      WAIT]),
+            ([is(Silent),                    borrower,             borrower],    [WAIT,     WAIT,     WAIT]),
+            ([is(Missing).borrows(Renewals), ready,                ready],       [RENEWALS, RENEWALS, OWN]),
+        ]);
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn requests_do_not_overtake_those_on_another_session() {
+        let ready = is(Ready);
+        assert_routes(&[
+            // A loan begins.
+            ([is(Silent).with(Locks).borrows(Renewals), ready,             ready], [WAIT,     RENEWALS, OWN]),
+            ([is(Abandoned).borrows(Renewals),          ready,             ready], [RENEWALS, RENEWALS, OWN]),
+            // A loan has ended.
+            ([ready,                                    ready.with(Locks), ready], [WAIT,     OWN,      OWN]),
+        ]);
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn shared_session_carries_one_statement_of_each_purpose() {
+        let ready = is(Ready);
+        let borrower = is(Missing).borrows(Locks);
+        assert_routes(&[
+            ([ready,                        borrower, borrower], [LOCKS, LOCKS, LOCKS]),
+            ([ready.with(Locks),            borrower, borrower], [WAIT,  LOCKS, LOCKS]),
+            ([ready.with(Locks).with(Jobs), borrower, borrower], [WAIT,  LOCKS, WAIT]),
+            ([ready.with(Renewals),         borrower, borrower], [LOCKS, WAIT,  LOCKS]),
+        ]);
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn job_requests_wait_briefly_beside_others() {
+        let table = [
+            (Kind::JobChange, Jobs,     Route::Own,           false),
+            (Kind::JobChange, Jobs,     Route::Shared(Jobs),  true),
+            (Kind::JobChange, Jobs,     Route::Shared(Locks), true),
+            (Kind::Read,      Jobs,     Route::Own,           false),
+            (Kind::Read,      Locks,    Route::Own,           true),
+            (Kind::Lock,      Locks,    Route::Shared(Jobs),  false),
+            (Kind::Renewal,   Renewals, Route::Shared(Locks), false),
+        ];
+        for (kind, sender, route, expected) in table {
+            assert_eq!(needs_short_lock_timeout(kind, sender, route), expected, "{kind:?} {sender:?} {route:?}");
+        }
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn most_urgent_request_limits_wait_for_login() {
+        let table = [
+            // Queued        by the lender    in flight      patience
+            (None,           None,            None,          None),
+            (Some(ms(9000)), None,            None,          Some(ms(1000))),
+            (Some(ms(30)),   None,            None,          Some(ms(100))),
+            (None,           Some(ms(1500)),  None,          Some(ms(500))),
+            (Some(ms(9000)), Some(ms(1500)),  Some(ms(600)), Some(ms(200))),
+        ];
+        for (queued, queued_by_lender, in_flight, expected) in table {
+            let demand = Demand { queued, queued_by_lender, in_flight };
+            assert_eq!(login_patience(demand), expected, "{demand:?}");
+        }
+    }
+
+    #[test]
+    fn borrower_logs_in_rarely() {
+        assert_eq!(login_delay(ms(250), None), ms(250));
+        assert_eq!(login_delay(ms(250), Some(Locks)), ms(10_000));
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn ready_sessions_are_lent_in_order() {
+        let table: [(_, &[Purpose]); 5] = [
+            // Locks     renewals  jobs
+            ([Ready,     Ready,    Missing], &[Locks, Renewals]),
+            ([Ready,     Silent,   Ready],   &[Locks, Jobs]),
+            ([Missing,   Ready,    Ready],   &[Renewals, Jobs]),
+            ([Abandoned, Closing,  Ready],   &[Jobs]),
+            ([Silent,    Missing,  Missing], &[]),
+        ];
+        for (states, expected) in table {
+            assert_eq!(lenders(by_purpose(states)).collect::<Vec<_>>(), expected, "{states:?}");
+        }
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn error_closes_session_only_if_login_may_help() {
+        use AfterFailure::{BeginClosing, Close, Keep};
+
+        let rolled_back = Failure {
+            scope: Scope::Statement, applied: Applied::No, is_borrowed: false, is_closing: false,
+        };
+        let in_doubt = Failure { applied: Applied::Unknown, ..rolled_back };
+        let table = [
+            // The scope is the                              statement, unknown,      the session
+            (rolled_back,                                    [Keep,     BeginClosing, BeginClosing]),
+            (in_doubt,                                       [Keep,     Close,        Close]),
+            (Failure { is_borrowed: true, ..rolled_back },   [Keep,     Keep,         BeginClosing]),
+            (Failure { is_borrowed: true, ..in_doubt },      [Keep,     Keep,         Close]),
+            (Failure { is_closing: true, ..rolled_back },    [Keep,     Close,        Close]),
+        ];
+        for (failure, row) in table {
+            for (scope, expected) in [Scope::Statement, Scope::Unknown, Scope::Session].into_iter().zip(row) {
+                let failure = Failure { scope, ..failure };
+                assert_eq!(after_failure(failure), expected, "{failure:?}");
+            }
+        }
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn timeout_closes_open_session_only_after_long_silence() {
+        use Expiry::{Abandon, Close, Keep};
+
+        let idle = Progress { is_closing: false, is_awaited: false, overdue: None };
+        let awaited = Progress { is_awaited: true, ..idle };
+        let overdue = [None, Some(ms(0)), Some(ms(29_999)), Some(ms(30_000))];
+        let table = [
+            // Overdue                                 not,    just,    almost 30 s, 30 s
+            (idle,                                     [Keep,  Keep,    Keep,        Close]),
+            (awaited,                                  [Keep,  Abandon, Abandon,     Close]),
+            (Progress { is_closing: true, ..idle },    [Close, Close,   Close,       Close]),
+            (Progress { is_closing: true, ..awaited }, [Keep,  Close,   Close,       Close]),
+        ];
+        for (progress, row) in table {
+            for (overdue, expected) in overdue.into_iter().zip(row) {
+                let progress = Progress { overdue, ..progress };
+                assert_eq!(expiry(progress), expected, "{progress:?}");
+            }
+        }
+    }
+}

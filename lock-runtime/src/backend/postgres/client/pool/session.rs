@@ -1,0 +1,367 @@
+//! [`Session`]: the statements in flight on one connection. When latency is high and there is no
+//! pooler, they are pipelined. [`super::state`] has a diagram of its states.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::stream::{FuturesOrdered, StreamExt};
+use serde_json::Value;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::pacer::{NextBatch, Pacer};
+use super::purpose::{Kind, Purpose};
+use super::queue::{BatchSize, Queued, RequestQueue, fail};
+use super::rules::{self, Progress, Route};
+use super::state::State;
+use crate::backend::postgres::client::connection::Connection;
+use crate::backend::postgres::client::error::{no_reply, row_is_locked};
+use crate::backend::postgres::client::statements::Batch;
+use crate::backend::transfer::{DOWNLOAD_STEP, is_large, transfer_time};
+use crate::backend::{Applied, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
+use crate::health::latency::Latency;
+
+/// A statement gets at least this long to reply, even if its requests have a shorter timeout. It is
+/// longer than the statement's `lock_timeout`.
+pub(super) const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a slow reply delays the next probe. Logins would slow the server down further.
+const SLOW_REPLY_MEMORY: Duration = Duration::from_secs(10);
+/// A transfer is slow once it has taken this long. On a fast link, a batch takes much less.
+const SLOW_TRANSFER: Duration = Duration::from_millis(500);
+
+pub(super) struct Session {
+    pub(super) connection: Arc<Connection>,
+    /// Oldest first, like `replies`.
+    running: VecDeque<Statement>,
+    replies: FuturesOrdered<BackendFuture<'static, Vec<Value>>>,
+    phase: Phase,
+    /// Resolves with [`Connection::closed`].
+    closed: BoxFuture<'static, ()>,
+    /// The task that cancels statements whose requests have timed out.
+    cancelling: Option<AbortOnDropHandle<()>>,
+    last_reply: Instant,
+    /// When a part of a large reply, or the reply to a large upload, was last seen to arrive.
+    last_transfer: Option<Instant>,
+    /// [`Connection::bytes_read`] at the later of these two times.
+    bytes_read: u64,
+    /// The latency of the slowest recent statement.
+    slowest: Latency,
+    /// When that statement got its reply.
+    slowest_at: Instant,
+    pacer: Pacer,
+    /// True if the last statement other than a read has failed, probably because of a lock.
+    is_blocked: bool,
+}
+
+enum Phase {
+    Open,
+    Closing,
+}
+
+pub(super) struct Statement {
+    /// The queue that the requests came from.
+    pub(super) sender: Purpose,
+    pub(super) kind: Kind,
+    /// Empty once they have been given up.
+    pub(super) requests: Vec<Queued>,
+    pub(super) sent: Instant,
+    /// The longest timeout of the requests.
+    timeout: Duration,
+    /// The size of the requests.
+    bytes: usize,
+}
+
+pub(super) enum Event {
+    Reply(Statement, BackendResult<Vec<Value>>),
+    /// The connection must not be used any more, nor the session be polled again.
+    Closed,
+}
+
+/// The times that matter for a session that owes a reply.
+#[derive(Clone, Copy)]
+pub(super) struct Timeouts {
+    /// From then on, the session counts as silent.
+    pub(super) silent_at: Instant,
+    /// When all requests in flight have timed out.
+    pub(super) deadline: Instant,
+}
+
+impl Session {
+    pub(super) fn new(connection: Connection) -> Self {
+        let closed = Box::pin(connection.closed.clone().cancelled_owned());
+        Self {
+            bytes_read: connection.bytes_read(),
+            last_transfer: None,
+            connection: Arc::new(connection),
+            running: VecDeque::new(),
+            replies: FuturesOrdered::new(),
+            phase: Phase::Open,
+            closed,
+            cancelling: None,
+            last_reply: Instant::now(),
+            slowest: Latency::default(),
+            slowest_at: Instant::now(),
+            pacer: Pacer::default(),
+            is_blocked: false,
+        }
+    }
+
+    /// Silence counts before closing, so that a closing session that hangs is replaced too.
+    pub(super) fn state(&self, now: Instant) -> State {
+        let is_late = self.timeouts().is_some_and(|timeouts| timeouts.silent_at <= now);
+        if is_late && self.is_awaited() {
+            State::Silent
+        } else if is_late {
+            State::Abandoned
+        } else if self.is_closing() {
+            State::Closing
+        } else {
+            State::Ready
+        }
+    }
+
+    pub(super) fn progress(&self, now: Instant) -> Progress {
+        let deadline = self.timeouts().map(|timeouts| timeouts.deadline);
+        Progress {
+            is_closing: self.is_closing(),
+            is_awaited: self.is_awaited(),
+            overdue: deadline.and_then(|deadline| now.checked_duration_since(deadline)),
+        }
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        matches!(self.phase, Phase::Closing) || self.connection.client.is_closed()
+    }
+
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
+    /// Returns the statements in flight whose requests have not been given up.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = &Statement> {
+        self.running.iter().filter(|statement| statement.is_awaited())
+    }
+
+    pub(super) fn is_running(&self, which: impl Fn(Kind) -> bool) -> bool {
+        self.running.iter().any(|statement| which(statement.kind))
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        self.awaited().next().is_some()
+    }
+
+    /// Returns `None` if no statement is in flight.
+    pub(super) fn timeouts(&self) -> Option<Timeouts> {
+        let first = self.running.front()?;
+        let uploaded = self.start_of(first) + transfer_time(first.bytes);
+        let since = self.last_transfer.map_or(uploaded, |seen| seen.max(uploaded));
+        // A slow server gets its time even if the request has little left.
+        let time_of_slow_server = REPLY_TIMEOUT.min(self.slowest.get() * 4);
+        let silent_at = since + self.slowest.stall_timeout(first.timeout.max(time_of_slow_server));
+        let mut deadline = since + self.slowest.at_least(MIN_STATEMENT_TIMEOUT);
+        for statement in &self.running {
+            deadline = deadline.max(statement.sent + statement.timeout);
+        }
+        debug_assert!(silent_at <= deadline, "a session is silent before it is abandoned");
+        Some(Timeouts { silent_at, deadline })
+    }
+
+    /// Returns since when `first` has been the oldest statement in flight.
+    fn start_of(&self, first: &Statement) -> Instant {
+        self.last_reply.max(first.sent)
+    }
+
+    pub(super) fn has_slow_transfer(&self, now: Instant) -> bool {
+        let Some(first) = self.running.front() else {
+            return false;
+        };
+        // A blocked statement is slow for another reason.
+        let is_transfer = (is_large(first.bytes) && !self.is_blocked) || self.has_had_transfer_since(first.sent);
+        is_transfer && self.start_of(first) + SLOW_TRANSFER <= now
+    }
+
+    /// If so, the latency of a statement that was `sent` then says nothing about the next reply.
+    pub(super) fn has_had_transfer_since(&self, sent: Instant) -> bool {
+        self.last_transfer.is_some_and(|seen| seen > sent)
+    }
+
+    /// Returns true if a good part of a reply has arrived since the last one, which is no silence.
+    /// Notifications do not count, which arrive beside renewals.
+    pub(super) fn notice_download(&mut self, now: Instant) -> bool {
+        let bytes_read = self.connection.bytes_read();
+        let may_be_large = self.running.front().is_some_and(|first| first.kind != Kind::Renewal);
+        let has_arrived = may_be_large && bytes_read - self.bytes_read >= DOWNLOAD_STEP;
+        if has_arrived {
+            self.bytes_read = bytes_read;
+            self.last_transfer = Some(now);
+        }
+        has_arrived
+    }
+
+    pub(super) fn batch_size(&self) -> BatchSize {
+        if self.connection.is_pooled {
+            BatchSize::Pooled
+        } else {
+            BatchSize::Direct
+        }
+    }
+
+    /// Returns the shortest timeout of a statement in flight.
+    pub(super) fn shortest_timeout(&self) -> Option<Duration> {
+        self.awaited().map(|statement| statement.timeout).min()
+    }
+
+    /// Returns the earliest time to send the next statement, or `None` to wait for a reply first.
+    pub(super) fn next_send(&self, queue: &RequestQueue, now: Instant) -> Option<Instant> {
+        let Some(last) = self.running.back() else {
+            return Some(now);
+        };
+        // Behind a pooler, the connection would hold the statement back. While its requests stay in
+        // the queue, later ones can join their batch.
+        if self.connection.is_pooled {
+            return None;
+        }
+        let next = NextBatch {
+            is_urgent: queue.is_urgent(),
+            is_full: queue.has_full_batch(),
+        };
+        let delay = self.pacer.delay(next, self.running.len())?;
+        Some(now.max(last.sent + delay))
+    }
+
+    /// Sends a batch from the queue of `sender` as one statement. Does nothing if it is empty.
+    pub(super) fn send(&mut self, mut requests: Vec<Queued>, sender: Purpose, route: Route) {
+        let Some(kind) = requests.first().map(|first| first.kind) else {
+            return;
+        };
+        debug_assert!(
+            matches!(self.phase, Phase::Open),
+            "a closing session takes no statement"
+        );
+        debug_assert!(
+            requests.iter().all(|queued| queued.kind == kind),
+            "a batch has requests of one kind"
+        );
+        let mut encoded = Vec::with_capacity(requests.len());
+        for queued in &mut requests {
+            encoded.push(std::mem::take(&mut queued.request));
+        }
+        let bytes = encoded.iter().map(|request| request.json.len()).sum();
+        let timeout = requests.iter().map(|queued| queued.timeout).max().unwrap_or_default();
+        let mut batch = Batch::new(encoded);
+        if rules::needs_short_lock_timeout(kind, sender, route) {
+            batch.mark_shared();
+        }
+        let connection = Arc::clone(&self.connection);
+        // Another cancel request could hit this statement.
+        self.cancelling = None;
+        self.replies
+            .push_back(Box::pin(async move { connection.run(batch).await }));
+        self.running.push_back(Statement {
+            sender,
+            kind,
+            sent: Instant::now(),
+            bytes,
+            timeout,
+            requests,
+        });
+    }
+
+    pub(super) fn poll_event(&mut self, context: &mut Context<'_>) -> Option<Event> {
+        if let Poll::Ready(Some(reply)) = self.replies.poll_next_unpin(context) {
+            debug_assert_eq!(
+                self.running.len(),
+                self.replies.len() + 1,
+                "each reply belongs to the oldest statement"
+            );
+            let statement = self.running.pop_front()?;
+            if !statement.kind.can_pass_job_queue() {
+                self.is_blocked = reply.is_err();
+            }
+            self.record_reply(statement.sent, reply.is_ok() && is_large(statement.bytes));
+            // After a lock timeout, pipelined statements would wait for the lock one by one.
+            if reply.is_err() || self.is_blocked {
+                self.pacer.stop_pipelining();
+            }
+            return Some(Event::Reply(statement, reply));
+        }
+        if self.closed.poll_unpin(context).is_ready() {
+            return Some(Event::Closed);
+        }
+        None
+    }
+
+    fn record_reply(&mut self, sent: Instant, ends_upload: bool) {
+        self.last_reply = Instant::now();
+        if ends_upload {
+            self.last_transfer = Some(self.last_reply);
+        }
+        self.bytes_read = self.connection.bytes_read();
+        // A session that was silent for long says nothing about the next reply.
+        let latency = (self.last_reply - sent).min(REPLY_TIMEOUT);
+        let is_slowest = latency >= self.slowest.get() || self.last_reply > self.slowest_at + SLOW_REPLY_MEMORY;
+        if is_slowest && !self.has_had_transfer_since(sent) {
+            self.slowest.record(latency);
+            self.slowest_at = self.last_reply;
+        }
+        self.pacer.record_reply(latency, self.connection.round_trip);
+    }
+
+    /// Fails the requests in flight whose kind `which` selects. The server may still run them.
+    pub(super) fn give_up(&mut self, which: impl Fn(Kind) -> bool) {
+        for statement in &mut self.running {
+            if which(statement.kind) {
+                fail(statement.requests.drain(..), no_reply(Applied::Unknown));
+            }
+        }
+    }
+
+    /// Fails all requests in flight, and asks the server to cancel their statements.
+    pub(super) fn abandon(&mut self) {
+        debug_assert_eq!(
+            self.state(Instant::now()),
+            State::Silent,
+            "only a silent session is abandoned"
+        );
+        self.give_up(|_| true);
+        let task = Arc::clone(&self.connection).cancel_statements(self.running.len());
+        self.cancelling = Some(AbortOnDropHandle::new(task));
+    }
+
+    /// Takes no more statements.
+    pub(super) fn begin_closing(&mut self) {
+        debug_assert!(matches!(self.phase, Phase::Open), "a session begins to close once");
+        self.phase = Phase::Closing;
+    }
+
+    pub(super) fn close(mut self) {
+        self.give_up(|_| true);
+        if !self.running.is_empty() {
+            self.connection.cancel_statements(self.running.len());
+        }
+    }
+}
+
+impl Statement {
+    pub(super) fn is_awaited(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    pub(super) fn deliver(self, replies: Vec<Value>) {
+        debug_assert!(
+            !self.is_awaited() || self.requests.len() == replies.len(),
+            "the requests of a statement are given up together, or each has a reply"
+        );
+        for (request, reply) in self.requests.into_iter().zip(replies) {
+            let reply = match reply.get("is_blocked") {
+                Some(_) => Err(row_is_locked()),
+                None => Ok(reply),
+            };
+            // The caller may have stopped waiting.
+            drop(request.reply.send(reply));
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Creates and upgrades the schema `distributed_lock`.
+
+#[cfg(all(test, feature = "__all_tests"))]
+mod tests;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Error, SimpleQueryMessage};
+
+use super::connection::Connection;
+use super::error::{GRANT_ADVICE, classify};
+use crate::backend::postgres::schema::SCHEMA;
+use crate::backend::{BackendError, BackendErrorKind, BackendResult, Cause};
+
+pub(super) const CURRENT: Schema<'static> = Schema {
+    version: 42,
+    sql: SCHEMA,
+};
+
+/// The advisory lock that `sql/begin.sql` takes.
+const INSTALL_LOCK_CLASS: i32 = 1_819_239_274;
+/// How long a client retries a migration whose tables are in use. It is shorter than the timeout of
+/// `connect`, so that the error names the cause. The next connection tries again.
+const RETRY_FOR: Duration = Duration::from_secs(2);
+/// The delay is random, so that replicas that start together take turns.
+const RETRY_DELAY_MS: Range<u64> = 20..200;
+/// How the names of the indexes end, including those of the primary keys.
+const INDEX_ENDINGS: [&str; 2] = ["_idx", "_pkey"];
+
+/// Switches to a group role before the schema is created, so that the group owns it. A login role
+/// may be short-lived, and its successor could not access its objects. Prefers the owner of the
+/// schema or database, and otherwise picks a group with the CREATE privilege.
+const ACT_AS_GROUP: &str = "SELECT set_config('role', pg_get_userbyid(grantee), true) FROM (
+    SELECT grantee FROM aclexplode(coalesce(
+        (SELECT acldefault('n', relowner) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
+        (SELECT coalesce(nspacl, acldefault('n', nspowner)) FROM pg_namespace WHERE nspname = 'distributed_lock'),
+        (SELECT coalesce(datacl, acldefault('d', datdba)) FROM pg_database WHERE datname = current_database())))
+    WHERE privilege_type = 'CREATE' AND grantee <> 0 AND current_setting('is_superuser') = 'off'
+        AND pg_has_role(grantee, CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)
+        AND pg_has_role(grantee, 'USAGE')
+    ORDER BY grantee <> grantor, pg_get_userbyid(grantee) = current_user, grantee LIMIT 1) owner";
+
+/// A copy of the database without our rows has an empty table `version`.
+const RESTORE_VERSION: &str = "DO $$ BEGIN
+    IF NOT EXISTS (SELECT FROM distributed_lock.version) THEN CALL distributed_lock.record_version(); END IF;
+END $$";
+
+pub(super) struct Schema<'a> {
+    /// The number that `sql` writes to the table `version`.
+    version: i32,
+    sql: &'a str,
+}
+
+/// How the version of the database's schema compares with this client's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Installed {
+    /// It needs an upgrade, or has no version.
+    Older,
+    Same,
+    /// It still supports this client.
+    Newer,
+}
+
+impl Schema<'_> {
+    /// Fails if the schema is missing, or no longer supports this client.
+    pub(super) async fn installed(&self, connection: &Connection) -> BackendResult<Installed> {
+        let expected = self.version;
+        let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
+        match connection.select::<Vec<i32>>(query).await?[..] {
+            [oldest_client, version] if oldest_client > expected => Err(BackendError::permanent(format!(
+                "the schema `distributed_lock` is too new for this client (found schema version {version}, expected \
+                 {expected}); update lock-runtime"
+            ))),
+            [_, version] if version > expected => Ok(Installed::Newer),
+            [_, version] if version == expected => Ok(Installed::Same),
+            _ => Ok(Installed::Older),
+        }
+    }
+
+    /// Returns the names of the objects that the database lacks. Finds none if the role may not
+    /// read the catalog, which it does not need for locks.
+    pub(super) async fn missing(&self, connection: &Connection) -> Vec<String> {
+        let query = format!("SELECT ARRAY({})", self.select_missing());
+        connection.select(&query).await.unwrap_or_else(|failure| {
+            tracing::debug!(reason = failure.reason, "skipped the check of the schema's objects");
+            Vec::new()
+        })
+    }
+
+    /// Returns true if `missing` has every object, so that there is no schema.
+    pub(super) fn is_absent(&self, missing: &[String]) -> bool {
+        self.objects()
+            .all(|(_, name)| missing.iter().any(|missing| missing == name))
+    }
+
+    /// Returns the tables among `objects`.
+    pub(super) fn tables(&self, objects: &[String]) -> Vec<&str> {
+        let tables = self.objects().filter(|(kind, _)| *kind == "TABLE");
+        let names = tables.map(|(_, name)| name);
+        names
+            .filter(|name| objects.iter().any(|object| object == name))
+            .collect()
+    }
+
+    /// Returns the kind and the name of each object that the script creates. The name of an
+    /// overloaded routine occurs several times.
+    fn objects(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.sql.lines().filter_map(|line| {
+            let created = line.trim_start().strip_prefix("CREATE ")?;
+            let (kind, rest) = created.trim_start_matches("OR REPLACE ").split_once(' ')?;
+            let name = rest.split([' ', '(', ';']).next()?;
+            (kind != "SCHEMA").then_some((kind, name.trim_start_matches("distributed_lock.")))
+        })
+    }
+
+    pub(super) fn select_missing(&self) -> String {
+        let names: Vec<_> = self.objects().map(|(_, name)| name).collect();
+        let names = format!("'{{{}}}'::name[]", names.join(","));
+        format!(
+            "SELECT name::text FROM unnest({names}) name GROUP BY name HAVING count(*) >
+                (SELECT count(*) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+                    WHERE nspname = 'distributed_lock' AND relname = name)
+                + (SELECT count(*) FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
+                    WHERE nspname = 'distributed_lock' AND proname = name)
+            UNION ALL
+            SELECT relname || '_pkey' FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+            WHERE nspname = 'distributed_lock' AND relkind = 'r' AND relname = ANY ({names})
+                AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary)"
+        )
+    }
+
+    /// Creates what is missing, except an index of a table that exists, and upgrades the rest. Also
+    /// succeeds if that has failed, but the schema has a version that this client can use.
+    pub(super) async fn install(&self, connection: &Connection) -> BackendResult<()> {
+        let give_up_at = Instant::now() + RETRY_FOR;
+        let may_retry =
+            |error: &Error| error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) && Instant::now() < give_up_at;
+        let error = loop {
+            match self.try_install(connection).await {
+                Ok(true) => return Ok(()),
+                Err(error) if !may_retry(&error) => break error,
+                // Replicas that waited on the server could use up a pooler's connections, which the
+                // running replicas need for their renewals.
+                Ok(false) | Err(_) => sleep(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS))).await,
+            }
+        };
+        // Ignore the error if another process has installed the schema in the meantime, or if only
+        // the version's row is missing.
+        let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
+        if exists.await? {
+            // If this fails too, the first error has the better advice.
+            drop(connection.client.batch_execute(RESTORE_VERSION).await);
+            if self.installed(connection).await? != Installed::Older {
+                let reason = error.as_db_error().map(|refusal| refusal.message());
+                tracing::info!(
+                    reason,
+                    "could not change the schema `distributed_lock`, but its version is usable"
+                );
+                return Ok(());
+            }
+        }
+        let refusal = error.as_db_error().map(|refusal| refusal.message().to_owned());
+        let is_refused_by_script = error.code() == Some(&SqlState::RAISE_EXCEPTION);
+        let mut failure = classify(error);
+        if is_refused_by_script {
+            failure.kind = BackendErrorKind::Permanent;
+        }
+        if let Some(refusal) = refusal
+            && failure.cause == Some(Cause::MissingGrant)
+        {
+            failure.reason = format!(
+                "the schema `distributed_lock` is missing or too old, and this database role cannot install it (cause: \
+                 {refusal}); as the database owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which \
+                 `distributed-lock schema` prints{GRANT_ADVICE}"
+            );
+        }
+        // The server's error quotes the whole script, which `Debug` would print.
+        failure.source = None;
+        Err(failure)
+    }
+
+    /// Makes one attempt. Returns false if another session is installing the schema.
+    async fn try_install(&self, connection: &Connection) -> Result<bool, Error> {
+        let Self { version, sql } = self;
+        // No BEGIN is needed, because statements sent in one message run in one transaction.
+        // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that
+        // start together would install the schema in turn, and the last ones would time out.
+        let try_lock = format!("pg_try_advisory_xact_lock({INSTALL_LOCK_CLASS}, 0)");
+        let missing = format!(
+            "SELECT FROM ({}) missing (name) WHERE name !~ '({})$'",
+            self.select_missing(),
+            INDEX_ENDINGS.join("|")
+        );
+        let script = format!(
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {try_lock}; {ACT_AS_GROUP};
+            DO $install$ BEGIN
+                IF NOT {try_lock} THEN RETURN; END IF;
+                IF NOT EXISTS ({missing}) THEN
+                    IF EXISTS (SELECT FROM distributed_lock.version WHERE version = {version}) THEN RETURN; END IF;
+                END IF;
+                SET LOCAL distributed_lock.retry_for = '0';
+                SET LOCAL distributed_lock.spares_tables = 'on';
+                EXECUTE $schema${sql}$schema$;
+            END $install$"
+        );
+        let replies = connection.client.simple_query(&script).await?;
+        let has_lock = replies.iter().find_map(|reply| match reply {
+            SimpleQueryMessage::Row(row) => row.get(0),
+            _ => None,
+        });
+        Ok(has_lock == Some("t"))
+    }
+}
+
+/// `object` is a name that [`Schema::missing`] returns.
+pub(super) fn is_index(object: &str) -> bool {
+    INDEX_ENDINGS.iter().any(|ending| object.ends_with(ending))
+}

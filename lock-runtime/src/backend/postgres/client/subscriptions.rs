@@ -1,0 +1,141 @@
+//! Wakes this process's lock waiters and job workers, when the server sends a notification.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use serde_json::Value;
+use tokio::sync::Notify;
+
+use super::json;
+use crate::backend::wake_subscribers::{Notifier, NotifierSubscription};
+use crate::backend::{BoxFuture, Coverage, Notification, SubscribeTo, Subscription};
+use crate::sync::Mutex;
+
+/// The prefix of the topic for one claim in a wait queue.
+const WAITER: &str = "waiter ";
+
+/// The number of the advisory lock by which the server sees that a listening session is open.
+pub(super) type ListenerId = i32;
+
+#[derive(Default)]
+pub(crate) struct Subscriptions {
+    /// Do not wake subscribers while holding this mutex.
+    by_name: Mutex<HashMap<String, Weak<Notifier>>>,
+    /// Set while a `LISTEN` connection is open, so that notifications from other processes arrive.
+    listener: Mutex<Option<ListenerId>>,
+    /// Notified when a topic gets its first subscriber, or one waits again after a poll.
+    pub(super) used: Notify,
+}
+
+impl Subscriptions {
+    pub(crate) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
+        let name = match to {
+            SubscribeTo::Grant(claim) => format!("{WAITER}{}", claim.value.token),
+            SubscribeTo::Release(name) => name.to_owned(),
+            #[cfg(feature = "queue")]
+            SubscribeTo::Jobs(channel) => channel.to_owned(),
+        };
+        Box::new(TopicSubscription {
+            messages: self.topic(name).subscribe(),
+            topics: Arc::clone(self),
+            pings: !matches!(to, SubscribeTo::Release(_)),
+        })
+    }
+
+    fn topic(&self, name: String) -> Arc<Notifier> {
+        let mut by_name = self.by_name.lock();
+        if by_name.len() == by_name.capacity() {
+            by_name.retain(|_, topic| topic.strong_count() > 0);
+        }
+        if let Some(topic) = by_name.get(&name).and_then(Weak::upgrade) {
+            return topic;
+        }
+        let topic = Arc::default();
+        by_name.insert(name, Arc::downgrade(&topic));
+        drop(by_name);
+        self.used.notify_waiters();
+        topic
+    }
+
+    /// Waits until there is a subscriber.
+    pub(super) async fn until_subscribed(&self) {
+        let used = self.used.notified();
+        if !self.by_name.lock().values().any(|topic| topic.strong_count() > 0) {
+            used.await;
+        }
+    }
+
+    fn find(&self, name: &str) -> Option<Arc<Notifier>> {
+        self.by_name.lock().get(name).and_then(Weak::upgrade)
+    }
+
+    /// Handles a message of the form `[topic, note]` by waking the topic's subscribers. A waiter's
+    /// note is a grant. Any other note says how an operator changed queued jobs.
+    pub(super) fn deliver(&self, message: Value) {
+        // A later version may send more than a name and a note.
+        let parts: Vec<serde_json::Value> = json::decode(message).unwrap_or_default();
+        let name = parts.first().and_then(|name| name.as_str()).unwrap_or_default();
+        let Some(topic) = self.find(name) else {
+            return;
+        };
+        match parts.get(1).and_then(|note| note.as_str()) {
+            Some(grant) if name.starts_with(WAITER) => *topic.grant.lock() = parse_grant(grant),
+            Some(change) => tracing::info!(%change, "an operator changed queued jobs"),
+            None => {}
+        }
+        topic.notify();
+    }
+
+    pub(crate) fn listener(&self) -> Option<ListenerId> {
+        *self.listener.lock()
+    }
+
+    pub(super) fn is_listening(&self) -> bool {
+        self.listener().is_some()
+    }
+
+    /// Records which connection is listening. Wakes all subscribers, because they may have
+    /// missed a notification.
+    pub(super) fn set_listener(&self, listener: Option<ListenerId>) {
+        *self.listener.lock() = listener;
+        let topics: Vec<_> = self.by_name.lock().values().filter_map(Weak::upgrade).collect();
+        for topic in &topics {
+            topic.notify();
+        }
+    }
+}
+
+/// Parses a fencing token and a request number.
+fn parse_grant(note: &str) -> Option<Notification> {
+    let mut fields = note.split_ascii_whitespace();
+    Some(Notification::Granted {
+        fence: fields.next()?.parse::<u64>().ok()?.into(),
+        request_number: fields.next()?.parse().ok()?,
+    })
+}
+
+/// It is ready at once, even if the `LISTEN` connection is not open yet. No change is missed,
+/// because all subscribers are woken when that connection opens.
+struct TopicSubscription {
+    messages: NotifierSubscription,
+    topics: Arc<Subscriptions>,
+    /// False for a periodic job, for which a ping would cost as much as the poll that it saves.
+    pings: bool,
+}
+
+impl Subscription for TopicSubscription {
+    fn notified(&mut self) -> BoxFuture<'_, Notification> {
+        if self.pings {
+            self.topics.used.notify_waiters();
+        }
+        self.messages.notified()
+    }
+
+    fn coverage(&self) -> Coverage {
+        if self.topics.is_listening() {
+            Coverage::All
+        } else {
+            Coverage::OwnProcess
+        }
+    }
+}

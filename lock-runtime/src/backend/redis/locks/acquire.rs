@@ -1,0 +1,317 @@
+//! Acquires a lock. A call's first request is posted, with plain commands if the lock is exclusive.
+//! Every other request is a script.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use redis::Value;
+
+use super::acquire_arguments::AcquireArguments;
+use super::{RedisBackend, millis, reply};
+use crate::backend::outbox::cleanup::{self, AcquireGuard};
+use crate::backend::posted::{Post, Success};
+use crate::backend::redis::client::batch::{Operation, Replies};
+use crate::backend::redis::client::connection::CommandError;
+use crate::backend::redis::client::error::is_forbidden;
+use crate::backend::redis::master::link::{Link, Sent};
+use crate::backend::redis::master::script_call::ScriptCall;
+use crate::backend::redis::master::terms::{Requires, Stake, Terms};
+use crate::backend::redis::scripts::{ACQUIRE, ACQUIRE_FOR_JOB, ACQUIRE_WITHOUT_QUEUE, NEXT_FENCE};
+use crate::backend::redis::topology::unsplit;
+use crate::backend::{
+    AcquireRequest, Acquired, AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim,
+    Fences, Refusal, Release, StoredLock,
+};
+use crate::background::join_all::join_all;
+use crate::background::runtime::Deadline;
+use crate::holder::is_shared;
+
+/// A call with a `max_wait` up to this long may have no time for a second request.
+const SHORT_WAIT: Duration = Duration::from_millis(100);
+
+type InFlight = cleanup::InFlight<Link>;
+
+impl RedisBackend {
+    pub(super) fn post_acquire(&self, claim: &Claim, request: &AcquireRequest, post: Post<'_>) {
+        let Some(link) = self.0.topology.open_link(claim.name()) else {
+            return post.decline();
+        };
+        let stream = self.fence_stream(claim.name());
+        let terms = terms_of(request, &stream);
+        if self.may_set(claim, request, &link) {
+            claim.value.with_parts(|value| {
+                let set = Operation::SetNx {
+                    key: claim.name(),
+                    value,
+                    ttl_ms: millis(request.ttl),
+                    stream: &stream,
+                };
+                link.post(set, terms, None, success, post);
+            });
+        } else {
+            let script = link.command_for(self.acquire_script(claim, request));
+            link.post(Operation::Commands(&script), terms, None, success, post);
+        }
+    }
+
+    /// A plain SET ignores the wait queue, so use it only if the lock is never free while it has
+    /// waiters. That rules out `hold_at_least`, which ends by expiry, and `turns_for_pollers`.
+    fn may_set(&self, claim: &Claim, request: &AcquireRequest, link: &Link) -> bool {
+        claim.is_plain()
+            && request.max_result_len.is_none()
+            && claim.value.long_hold.is_none()
+            && !self.0.turns_for_pollers
+            && link.connection().has_set_nx_get()
+    }
+
+    /// Requests the lock, or goes on with the `posted` request. Releases the lock in the background
+    /// if the outcome is unknown or the future is dropped.
+    pub(super) async fn acquire(
+        &self,
+        claim: &Claim,
+        request: &AcquireRequest,
+        timeout: Duration,
+        posted: Option<Box<Sent>>,
+    ) -> BackendResult<Acquired> {
+        let deadline = self.deadline_of(posted.as_deref(), timeout)?;
+        let mut guard = AcquireGuard::new(self, claim, request);
+        let in_flight = &mut guard.in_flight;
+        let reply = match posted {
+            Some(posted) => self.adopt(claim, request, *posted, &deadline, in_flight).await,
+            None => Box::pin(self.acquire_by_script(claim, request, &deadline, in_flight)).await,
+        };
+        if reply
+            .as_ref()
+            .is_err_and(|failure| failure.kind == BackendErrorKind::Unconfirmed && failure.applied == Applied::Unknown)
+        {
+            // The server may have granted the lock, but too few replicas confirmed it, so release
+            // it. A failed release is retried in the background.
+            let parts = claim.parts();
+            let releases = parts
+                .iter()
+                .map(|part| cleanup::release(self, part, Release::new(AfterRelease::Nothing), request.ttl));
+            drop(Box::pin(join_all(releases.collect::<Vec<_>>())).await);
+            guard.in_flight = InFlight::Nothing;
+        }
+        guard.finish(reply)
+    }
+
+    /// Awaits the reply to a posted request. If that settles nothing, as after an error reply or a
+    /// redirect, the script follows.
+    async fn adopt(
+        &self,
+        claim: &Claim,
+        request: &AcquireRequest,
+        posted: Sent,
+        deadline: &Deadline,
+        in_flight: &mut InFlight,
+    ) -> BackendResult<Acquired> {
+        let link = posted.link.clone();
+        let connection = link.connection();
+        let permit = connection.admit_posted();
+        *in_flight = InFlight::Request(link.clone());
+        let stream = self.fence_stream(claim.name());
+        let terms = terms_of(request, &stream);
+        let is_granted = |replies: &Replies| success(replies).is_some();
+        let replies = self.0.topology.receive(posted, terms, is_granted, deadline).await?;
+        // A SET has three replies, and a script has one.
+        let is_set = replies.get(1).is_some();
+        let may_hold_lock = is_set && matches!(replies.get(0), Some(Value::Nil));
+        if let Some(Success::Acquired(acquired)) = success(&replies) {
+            return Ok(acquired);
+        }
+        let has_time = request.max_wait > deadline.runtime().latency.at_least(SHORT_WAIT);
+        let mut replies = connection.check_each(replies).collect::<Vec<_>>().into_iter();
+        match (replies.next(), replies.nth(1)) {
+            (Some(Ok(Value::BulkString(holder))), Some(Ok(Value::Int(pttl)))) if !is_shared(&holder) => {
+                return Ok(Acquired::refused(reply::stored_lock(&holder, pttl)));
+            }
+            // Report no holder, because a shared lock's value may name one that has left. The call
+            // is going to wait, and its next request returns the real holder.
+            (Some(Ok(Value::BulkString(_))), _) if has_time => return Ok(Acquired::refused(StoredLock::unknown(None))),
+            // A refusal, or a result that is too long. The request that fetches it is confirmed.
+            (Some(Ok(reply)), _) if !is_set => {
+                return reply::acquired(&reply, 1)?.ok_or_else(|| reply::unexpected(&reply));
+            }
+            // A proxy may have passed the request on, and the server may yet run it.
+            (Some(Err(CommandError::Other(failure))), _) if !is_set && failure.applied == Applied::Unknown => {
+                return Err(failure);
+            }
+            _ => {}
+        }
+        drop(permit);
+        // Box the future: it is large, and rarely used.
+        match Box::pin(self.acquire_by_script(claim, request, deadline, in_flight)).await {
+            Err(failure) if may_hold_lock => Err(failure.in_later_step()),
+            acquired => acquired,
+        }
+    }
+
+    /// Returns the connection for plain commands, or `None` if a cluster node is unreachable. The
+    /// caller must then use a script, because only that finds the node that replaces it.
+    pub(super) async fn link(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Link>> {
+        match self.0.topology.link(name, deadline).await {
+            Ok(link) => Ok(Some(link)),
+            Err(_) if self.0.topology.is_cluster() => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    async fn acquire_by_script(
+        &self,
+        claim: &Claim,
+        request: &AcquireRequest,
+        deadline: &Deadline,
+        in_flight: &mut InFlight,
+    ) -> BackendResult<Acquired> {
+        let mut request = *request;
+        if let Some(queue) = &mut request.queue {
+            let link = self.link(claim.name(), deadline).await?;
+            queue.accepts_grant &= link.is_some_and(|link| link.believes_messages());
+        }
+        let request = &request;
+        let script = self.acquire_script(claim, request);
+        let unusable = match self.run_acquire(claim, request, script, deadline, in_flight).await {
+            Ok(Some(reply)) => {
+                if reply::is_unqueued(&reply) {
+                    self.warn_of_wait_queue();
+                }
+                return reply::acquired(&reply, request.fences())?.ok_or_else(|| reply::unexpected(&reply));
+            }
+            Ok(None) => BackendError::transient(
+                Away::No,
+                "the lock's hash slot is migrating to another Redis Cluster node; \
+                 retry later",
+            ),
+            Err(failure) if is_forbidden(&failure) => failure,
+            Err(failure) => return Err(failure),
+        };
+        if !claim.is_plain() {
+            return Err(unusable);
+        }
+        if request.queue.is_some_and(|queue| queue.only_looks) {
+            return Ok(Acquired::Refused(Refusal::default()));
+        }
+        let acquired = self.acquire_without_queue(claim, request, deadline, in_flight).await?;
+        if is_forbidden(&unusable) {
+            self.warn_of_wait_queue();
+        }
+        #[cfg(feature = "once")]
+        if request.max_result_len.is_some() {
+            return self.prefer_result(claim, acquired, request.ttl, deadline).await;
+        }
+        Ok(acquired)
+    }
+
+    fn warn_of_wait_queue(&self) {
+        if !self.0.has_warned_of_wait_queue.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "cannot use the wait queue, so waiting callers get locks more slowly and out of order; either the \
+                 Redis user lacks a permission (it needs TIME, EXISTS, ZADD, ZREM, ZRANGE, PEXPIRE and PUBSUB; `acl \
+                 log` on the server names it), or the server is out of memory"
+            );
+        }
+    }
+
+    fn acquire_script(&self, claim: &Claim, request: &AcquireRequest) -> ScriptCall {
+        let keys = claim.keys.all();
+        let names = self.names();
+        let result = request.max_result_len.map(|_| names.result(claim.name()));
+        let script = if request.is_for_stored_job {
+            &ACQUIRE_FOR_JOB
+        } else {
+            &ACQUIRE
+        };
+        script
+            .keys(3 * keys.len() + 1 + usize::from(result.is_some()))
+            .args(keys.iter().map(|key| self.lock_keys(key.name())))
+            .arg((names.fences(claim.name()), result))
+            .arg(AcquireArguments::new(
+                claim,
+                request,
+                &self.0.subscriptions.granted_channel,
+            ))
+    }
+
+    /// Runs an acquire script, and records the request in `in_flight`. Returns `None` and changes
+    /// nothing on the server if the keys are on different nodes.
+    async fn run_acquire(
+        &self,
+        claim: &Claim,
+        request: &AcquireRequest,
+        script: ScriptCall,
+        deadline: &Deadline,
+        in_flight: &mut InFlight,
+    ) -> BackendResult<Option<Value>> {
+        let stream = self.fence_stream(claim.name());
+        let script = script.on(terms_of(request, &stream), reply::is_granted_or_cached);
+        let topology = &self.0.topology;
+        if self.has_one_connection() {
+            let link = topology.link(claim.name(), deadline).await?;
+            let _permit = link.connection().admit(deadline).await?;
+            *in_flight = InFlight::Request(link.clone());
+            return unsplit(link.run_script(&script, deadline).await);
+        }
+        *in_flight = InFlight::Lost;
+        topology.run_unsplit(claim.name(), &script, deadline).await
+    }
+
+    /// Acquires an exclusive lock without using its wait queue. This needs fewer permissions, and
+    /// works during a slot migration.
+    async fn acquire_without_queue(
+        &self,
+        claim: &Claim,
+        request: &AcquireRequest,
+        deadline: &Deadline,
+        in_flight: &mut InFlight,
+    ) -> BackendResult<Acquired> {
+        let name = claim.name();
+        let stream = self.names().fences(name);
+        let count = request.fences();
+        let options = || (claim.value.text(), millis(request.ttl), count);
+        let script = ACQUIRE_WITHOUT_QUEUE.keys(2).arg((name, &stream)).arg(options());
+        let reply = match self.run_acquire(claim, request, script, deadline, in_flight).await? {
+            Some(reply) => reply,
+            // The lock and the fencing token stream are on different nodes. Acquire the lock first
+            // and generate the token afterwards, so that it is larger than the previous holder's.
+            None => {
+                let script = ACQUIRE_WITHOUT_QUEUE.keys(1).arg(name).arg(options());
+                let reply = self.run_acquire(claim, request, script, deadline, in_flight).await?;
+                reply.unwrap_or_default()
+            }
+        };
+        if let Some(acquired) = reply::acquired(&reply, count)? {
+            return Ok(acquired);
+        }
+        let script = NEXT_FENCE.keys(2).arg((&stream, &stream, count));
+        let fence = self.0.topology.run(name, &script, deadline).await;
+        let first = reply::fence(&fence.map_err(BackendError::in_later_step)?)?;
+        Ok(Acquired::granted(Fences { first, count }))
+    }
+}
+
+/// `stream` is the lock's fencing token stream.
+fn terms_of<'a>(request: &AcquireRequest, stream: &'a str) -> Terms<'a> {
+    let (stake, requires) = match request.max_result_len {
+        Some(_) => (Stake::GrantOrResult, Requires::Persistence),
+        None => (Stake::Grant, Requires::NoEviction),
+    };
+    Terms {
+        stake,
+        requires: if request.is_for_stored_job {
+            Requires::Nothing
+        } else {
+            requires
+        },
+        beside: Some(stream),
+    }
+}
+
+fn success(replies: &Replies) -> Option<Success> {
+    let acquired = match (replies.get(0)?, replies.get(1)) {
+        (Value::Nil, Some(fence @ Value::Int(_))) => Acquired::granted(Fences::one(reply::fence(fence).ok()?)),
+        (reply, None) if reply::is_granted_or_cached(reply) => reply::acquired(reply, 1).ok()??,
+        _ => return None,
+    };
+    (!matches!(acquired, Acquired::LargeResult { .. })).then_some(Success::Acquired(acquired))
+}

@@ -1,0 +1,297 @@
+//! Inspects, lists and force-releases locks. Listing is paginated, so the duration of a command
+//! does not grow with the number of locks.
+
+use std::collections::{HashSet, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, BoxStream, TryStreamExt};
+use redis::Value;
+
+use super::{RedisBackend, millis, reply, unless_forbidden};
+use crate::backend::redis::client::batch::{Operation, command};
+use crate::backend::redis::master::Master;
+use crate::backend::redis::master::script_call::ScriptCall;
+use crate::backend::redis::master::terms::Terms;
+use crate::backend::redis::scripts::INSPECT;
+use crate::backend::{
+    Admin, AfterRelease, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease, REPLY_TIMEOUT,
+    retry_transient,
+};
+use crate::background::runtime::Deadline;
+use crate::holder::{HeldLock, is_shared, token_of};
+use crate::key::RESERVED_PREFIX;
+use crate::options::LockMode;
+
+/// The COUNT argument of each SCAN. Such a SCAN blocks the server for about a millisecond.
+pub(super) const KEYS_PER_SCAN: u32 = 1_000;
+/// Listing reads at most this many bytes of each Redis key's value. A longer value cannot belong to
+/// a lock.
+const MAX_VALUE_BYTES: u32 = 1_024;
+const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the record of a forced release outlives the lock's remaining ttl.
+const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
+/// Means "every holder". When a lock with several holders is force-released, the record stores this
+/// instead of an owner token.
+const ALL_HOLDERS: &str = "*";
+
+struct Scan {
+    backend: RedisBackend,
+    pattern: String,
+    /// The servers still to scan, or `None` before they are discovered.
+    servers: Option<VecDeque<Arc<Master>>>,
+    cursor: String,
+}
+
+impl Admin for RedisBackend {
+    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
+        Box::pin(async move { self.read_lock(name, None, &self.deadline(timeout)?).await })
+    }
+
+    fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
+        let backend = self.clone();
+        let locks = new_names(self.scan(prefix)).and_then(move |names| {
+            let backend = backend.clone();
+            async move { Ok(backend.read_locks(&names).await?.into_iter().flatten().collect()) }
+        });
+        Box::pin(locks)
+    }
+
+    #[cfg(feature = "__admin")]
+    fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
+        Some(Box::new(self.clone()))
+    }
+
+    fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
+        let script = move |value: &[u8]| {
+            self.release_with_queue(request.name, value, AfterRelease::Nothing)
+                .arg("force")
+        };
+        Box::pin(self.force_release_by(request, script, timeout))
+    }
+
+    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let get = command(("GET", self.names().released_by_force(claim.name())));
+            let record = self.run_beside_lock(claim.name(), &get, REPLY_TIMEOUT).await;
+            let record = reply::text(&record.ok()?)?;
+            let (token, by) = record.split_once(' ')?;
+            let is_shared = claim.value.mode != LockMode::Exclusive;
+            let is_own = token == claim.value.token.to_string() || (is_shared && token == ALL_HOLDERS);
+            is_own.then(|| by.to_owned())
+        })
+    }
+}
+
+impl RedisBackend {
+    /// Ends the current holder's lease. `script` builds the release of the lock with that value.
+    pub(crate) async fn force_release_by(
+        &self,
+        request: ForceRelease<'_>,
+        script: impl FnOnce(&[u8]) -> ScriptCall,
+        timeout: Duration,
+    ) -> BackendResult<bool> {
+        let ForceRelease { name, by, only } = request;
+
+        // Read the value first and release only that lease, so that a retried request cannot
+        // release the next holder's lease.
+        let deadline = self.deadline(timeout)?;
+        let holder = self.read_value(name, &deadline).await?;
+        let Some(value) = reply::raw_value(&holder)? else {
+            return Ok(false);
+        };
+        if let Some(only) = only {
+            // Compare `only` with the oldest holder, which is the one that the operator saw in
+            // `list` or `inspect`. A shared lock's `value` may name a different holder.
+            let shown = self.read_lock(name, None, &deadline).await?;
+            if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
+                return Ok(false);
+            }
+        }
+        self.record_forced_release(name, &holder, by, &deadline.within(deadline.left() / 2))
+            .await;
+        let script = script(value);
+        let release = || self.release_exclusive(name, &script, value, AfterRelease::Nothing, &deadline);
+        // Return `true` for any reply that is not an error. Whether this request released the
+        // lock, or found it missing or held by another claim, the lease `value` has ended.
+        retry_transient(&deadline, release).await.map(|_| true)
+    }
+
+    /// Reads the lock's complete value. It is not truncated, because a release must send the exact
+    /// value back to the server.
+    pub(super) async fn read_value(&self, name: &str, deadline: &Deadline) -> BackendResult<Value> {
+        let call = INSPECT.keys(1).arg(name);
+        let read = || self.0.topology.run(name, &call, deadline);
+        retry_transient(deadline, read).await
+    }
+
+    /// Records who is force-releasing the lock. `holder` is the reply of `read_value`.
+    async fn record_forced_release(&self, name: &str, holder: &Value, by: &str, deadline: &Deadline) {
+        let Ok(Some(lock)) = reply::stored(holder) else {
+            return;
+        };
+        let token = if is_shared(lock.value.as_bytes()) {
+            ALL_HOLDERS
+        } else {
+            lock.value.split(' ').next().unwrap_or_default()
+        };
+        // The record must last until the holder has noticed that it lost the lock.
+        let ttl = lock.remaining.unwrap_or_default() + FORCED_RELEASE_GRACE;
+        let key = self.names().released_by_force(name);
+        let set = command(("SET", key, format!("{token} {by}"), "PX", millis(ttl)));
+        if let Err(failure) = self.run_beside_lock(name, &set, deadline.left()).await {
+            tracing::warn!(
+                reason = failure.reason,
+                by,
+                "could not record who force-released a lock, so the holder's log will not say who did it"
+            );
+        }
+    }
+
+    /// Streams the names of all locks that begin with `prefix`. A name may repeat if locks are
+    /// created or deleted during the scan.
+    pub(crate) fn scan(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<String>>> {
+        let reserved = [&self.0.namespace, RESERVED_PREFIX].concat();
+        let names = self.scan_keys(format!("{}*", escape(prefix)));
+        Box::pin(names.map_ok(move |mut page| {
+            page.retain(|name| !name.starts_with(&reserved));
+            page
+        }))
+    }
+
+    /// Streams the names of all keys that match `pattern`. A name may repeat if keys are created or
+    /// deleted during the scan.
+    pub(crate) fn scan_keys(&self, pattern: String) -> BoxStream<'static, BackendResult<Vec<String>>> {
+        let scan = Scan {
+            backend: self.clone(),
+            pattern,
+            servers: None,
+            cursor: "0".to_owned(),
+        };
+        Box::pin(stream::try_unfold(scan, Scan::next_page))
+    }
+
+    /// Reads the named locks, with `None` for each that is no longer held.
+    pub(crate) async fn read_locks(&self, names: &[String]) -> BackendResult<Vec<Option<HeldLock>>> {
+        let mut locks = Vec::with_capacity(names.len());
+        let Some((first, rest)) = names.split_first() else {
+            return Ok(locks);
+        };
+        // Read the first lock on its own, which loads the script on the server if necessary. The
+        // pipelined reads cannot load it.
+        locks.push(self.read_again(first).await?);
+        let mut replies = self.read_together(rest).await.into_iter();
+        for name in rest {
+            locks.push(match replies.next() {
+                Some(Ok(reply)) => reply::held_lock(name, &reply)?,
+                Some(Err(failure)) if failure.kind == BackendErrorKind::WrongType => None,
+                Some(Err(_)) | None => self.read_again(name).await?,
+            });
+        }
+        Ok(locks)
+    }
+
+    /// Reads one lock, following cluster redirects. Returns `None` if the lock is free, or if the
+    /// Redis key has a type that no lock has.
+    async fn read_again(&self, name: &str) -> BackendResult<Option<HeldLock>> {
+        let deadline = self.deadline(PAGE_TIMEOUT)?;
+        match self.read_lock(name, Some(MAX_VALUE_BYTES), &deadline).await {
+            Err(failure) if failure.kind == BackendErrorKind::WrongType => Ok(None),
+            held => held,
+        }
+    }
+
+    /// Reads a lock and its waiters. The value is truncated to `max_bytes`.
+    pub(super) async fn read_lock(
+        &self,
+        name: &str,
+        max_bytes: Option<u32>,
+        deadline: &Deadline,
+    ) -> BackendResult<Option<HeldLock>> {
+        let topology = &self.0.topology;
+        let with_queue = &self.inspect_script(name).arg(max_bytes);
+        let reply = retry_transient(deadline, || async {
+            if let Some(reply) = unless_forbidden(topology.run_unsplit(name, with_queue, deadline).await)? {
+                return Ok(reply);
+            }
+            let alone = INSPECT.keys(1).arg(name).arg(max_bytes);
+            topology.run(name, &alone, deadline).await
+        });
+        reply::held_lock(name, &reply.await?)
+    }
+
+    /// Pipelines one request per lock. Returns no replies if the connection fails.
+    async fn read_together(&self, names: &[String]) -> Vec<BackendResult<Value>> {
+        let Some(first) = names.first() else {
+            return Vec::new();
+        };
+        let Ok(deadline) = self.deadline(PAGE_TIMEOUT) else {
+            return Vec::new();
+        };
+        let request = |name: &String| self.inspect_script(name).arg(MAX_VALUE_BYTES).into_command();
+        let requests: Vec<_> = names.iter().map(request).collect();
+        let Ok(link) = self.0.topology.link(first, &deadline).await else {
+            return Vec::new();
+        };
+        let sent = link.send(Operation::Commands(&requests), None, &deadline);
+        match sent.receive(Terms::PLAIN, |_| false, &deadline).await {
+            Ok(replies) => Vec::from_iter(link.connection().check_each(replies).map(|reply| Ok(reply?))),
+            Err(_) => Vec::new(),
+        }
+    }
+
+    fn inspect_script(&self, name: &str) -> ScriptCall {
+        INSPECT.keys(3).arg(self.lock_keys(name))
+    }
+}
+
+impl Scan {
+    /// Returns the next page of names, which may be empty, and the scan state. Returns `None` when
+    /// the scan is complete.
+    async fn next_page(mut self) -> BackendResult<Option<(Vec<String>, Self)>> {
+        let deadline = self.backend.deadline(PAGE_TIMEOUT)?;
+        let topology = &self.backend.0.topology;
+        let servers = match &mut self.servers {
+            Some(servers) => servers,
+            None => self.servers.insert(topology.masters(&deadline).await?.into()),
+        };
+        let Some(server) = servers.front() else {
+            return Ok(None);
+        };
+        let scan = &command(("SCAN", &self.cursor, "MATCH", &self.pattern, "COUNT", KEYS_PER_SCAN));
+        let reply = retry_transient(&deadline, || async {
+            Ok(server.link(&deadline).await?.run_command(scan, &deadline).await?)
+        });
+        let (cursor, names) = reply::scanned(&reply.await?)?;
+        if cursor == "0" {
+            servers.pop_front();
+        }
+        self.cursor = cursor;
+        Ok(Some((names, self)))
+    }
+}
+
+/// Drops duplicate names.
+pub(crate) fn new_names(
+    names: BoxStream<'static, BackendResult<Vec<String>>>,
+) -> BoxStream<'static, BackendResult<Vec<String>>> {
+    // Remember a hash of each name instead of the name, because there may be millions.
+    let hasher = RandomState::new();
+    let mut seen = HashSet::new();
+    Box::pin(names.map_ok(move |mut page| {
+        page.retain(|name| seen.insert(hasher.hash_one(name)));
+        page
+    }))
+}
+
+pub(super) fn escape(text: &str) -> String {
+    let mut pattern = String::with_capacity(text.len());
+    for char in text.chars() {
+        if matches!(char, '*' | '?' | '[' | ']' | '\\') {
+            pattern.push('\\');
+        }
+        pattern.push(char);
+    }
+    pattern
+}

@@ -1,0 +1,189 @@
+//! Caches the results of `once`, in one extra Redis key per lock.
+
+use std::time::Duration;
+
+use redis::Value;
+
+use super::{RedisBackend, millis, reply, unless_forbidden};
+use crate::backend::redis::client::batch::command;
+use crate::backend::redis::master::script_call::ScriptCall;
+use crate::backend::redis::master::terms::Terms;
+use crate::backend::redis::scripts::STORE_RESULT;
+use crate::backend::{
+    Acquired, AfterRelease, Applied, Away, Backend, BackendError, BackendErrorKind, BackendFuture, BackendResult,
+    Claim, Release, ResultBackend, StoreResult, retry_transient,
+};
+use crate::background::runtime::Deadline;
+
+/// Redis accepts a result of this size, because its limits cannot be set below 1 MiB.
+const ALWAYS_ACCEPTED_BYTES: usize = 1_000_000;
+/// How often a larger result is sent again before it counts as refused. A failover can break two
+/// connections in a row, and must not cost the value.
+const REPEATS_OF_LARGE_RESULT: usize = 2;
+
+impl ResultBackend for RedisBackend {
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(async move { self.delete_beside_lock(name, &self.names().result(name), timeout).await })
+    }
+
+    fn store<'a>(&'a self, request: StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(async move {
+            let deadline = self.deadline(timeout)?;
+            let mut stored = self.write_result(request, &deadline).await;
+            if request.result.record.len() > ALWAYS_ACCEPTED_BYTES && may_be_too_large(&stored) {
+                stored = Box::pin(self.repeat_large_result(request, &deadline)).await;
+            }
+            // Unlike a lease, a result cannot be undone, so its caller should try again.
+            stored.map_err(|mut failure| {
+                if failure.kind == BackendErrorKind::Unconfirmed {
+                    failure.kind = BackendErrorKind::Transient;
+                }
+                failure
+            })
+        })
+    }
+
+    fn fetch<'a>(&'a self, name: &'a str, bytes: usize, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        Box::pin(async move { self.read_confirmed_result(name, bytes, &self.deadline(timeout)?).await })
+    }
+
+    #[cfg(feature = "__admin")]
+    fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        Box::pin(self.read_result(name, timeout))
+    }
+
+    #[cfg(feature = "__admin")]
+    fn remaining<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
+        Box::pin(async move {
+            let pttl = command(("PTTL", self.names().result(name)));
+            match self.run_beside_lock(name, &pttl, timeout).await? {
+                Value::Int(-2) => Ok(None),
+                // The reply is -1 if somebody has removed the key's ttl.
+                Value::Int(ms) => Ok(Some(u64::try_from(ms).map_or(Duration::MAX, Duration::from_millis))),
+                other => Err(reply::unexpected(&other)),
+            }
+        })
+    }
+}
+
+impl RedisBackend {
+    /// Deletes `key`, which is stored beside the lock `name`. Returns true if it existed.
+    pub(super) async fn delete_beside_lock(&self, name: &str, key: &str, timeout: Duration) -> BackendResult<bool> {
+        let deadline = self.deadline(timeout)?;
+        // Finding nothing is at stake too, because an earlier copy may have deleted the key.
+        let delete = self.as_change(name, ScriptCall::of_command(&command(("DEL", key))), |_| true);
+        let deleted = retry_transient(&deadline, || self.0.topology.run(name, &delete, &deadline)).await?;
+        Ok(deleted == Value::Int(1))
+    }
+
+    /// Makes a script beside the lock `name` wait for the replica, if its reply `is_at_stake`.
+    fn as_change(&self, name: &str, script: ScriptCall, is_at_stake: fn(&Value) -> bool) -> ScriptCall {
+        script.on(Terms::change(&self.fence_stream(name)), is_at_stake)
+    }
+
+    #[cfg(feature = "__admin")]
+    async fn read_result(&self, name: &str, timeout: Duration) -> BackendResult<Option<String>> {
+        let get = command(("GET", self.names().result(name)));
+        Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
+    }
+
+    /// Returns the cached result, once the replicas have it too. `bytes` is its size, if known.
+    async fn read_confirmed_result(
+        &self,
+        name: &str,
+        bytes: usize,
+        deadline: &Deadline,
+    ) -> BackendResult<Option<String>> {
+        let get = ScriptCall::of_command(&command(("GET", self.names().result(name)))).transferring(bytes);
+        let get = self.as_change(name, get, |record| *record != Value::Nil);
+        let record = retry_transient(deadline, || self.0.topology.run(name, &get, deadline)).await?;
+        Ok(reply::text(&record))
+    }
+
+    /// Returns the cached result if there is one, and otherwise `acquired`. Used after an acquire
+    /// script that could not check for the result itself.
+    pub(super) async fn prefer_result(
+        &self,
+        claim: &Claim,
+        acquired: Acquired,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> BackendResult<Acquired> {
+        let result = self.read_confirmed_result(claim.name(), 0, deadline).await;
+        let Some(record) = result.map_err(BackendError::in_later_step)? else {
+            return Ok(acquired);
+        };
+        if let Acquired::Granted { .. } = acquired {
+            // A failed release is retried in the background.
+            drop(self.release(claim, Release::new(AfterRelease::Nothing), ttl).await);
+        }
+        Ok(Acquired::Cached(record.into()))
+    }
+
+    /// Tells a result that is too large from an outage: the server answers a small request each
+    /// time, but never this one. Its limits cannot be read, because most users may not run CONFIG.
+    async fn repeat_large_result(&self, request: StoreResult<'_>, deadline: &Deadline) -> BackendResult<bool> {
+        let name = request.claim.name();
+        let exists = command(("EXISTS", self.names().result(name)));
+        for _ in 0..REPEATS_OF_LARGE_RESULT {
+            self.run_beside_lock(name, &exists, deadline.left()).await?;
+            let stored = self.write_result(request, deadline).await;
+            if !may_be_too_large(&stored) {
+                return stored;
+            }
+        }
+        let reason = format!(
+            "the Redis server does not accept a result of {} bytes; return a smaller one, or raise \
+             `proto-max-bulk-len` and `client-query-buffer-limit`",
+            request.result.record.len()
+        );
+        Err(BackendError::permanent(reason).in_later_step())
+    }
+
+    async fn write_result(&self, request: StoreResult<'_>, deadline: &Deadline) -> BackendResult<bool> {
+        let StoreResult { claim, result, .. } = request;
+        let name = claim.name();
+        if let Some(after) = request.release {
+            let script = self
+                .release_with_key(name, Some(self.names().result(name)), claim.value.text(), after)
+                .arg(("result", &result.record, millis(result.ttl)))
+                .transferring(result.record.len());
+            let script = self.as_change(name, script, |_| true);
+            if let Some(reply) = unless_forbidden(self.0.topology.run_unsplit(name, &script, deadline).await)? {
+                return Ok(reply == Value::Int(1));
+            }
+        }
+        Box::pin(self.write_result_in_steps(request, deadline)).await
+    }
+
+    /// Stores the result with single-key requests, and then releases the lock if `release` is set.
+    /// This is used when there is no release, or when the release script cannot run, for example
+    /// because its keys are on several nodes.
+    async fn write_result_in_steps(&self, request: StoreResult<'_>, deadline: &Deadline) -> BackendResult<bool> {
+        let StoreResult { claim, result, .. } = request;
+        let name = claim.name();
+        let names = self.names();
+        let topology = &self.0.topology;
+        let key = names.result(name);
+        let set = STORE_RESULT.keys(1).arg((key, &result.record, millis(result.ttl)));
+        let bytes = result.record.len();
+        let set = self.as_change(name, set.transferring(bytes), |reply| *reply != Value::Nil);
+        let is_first = topology.run(name, &set, deadline).await? != Value::Nil
+            || self.read_confirmed_result(name, bytes, deadline).await?.as_ref() == Some(&result.record);
+        if let Some(after) = request.release {
+            // A failed release is retried in the background.
+            drop(self.release(claim, Release::new(after), request.ttl).await);
+        }
+        Ok(is_first)
+    }
+}
+
+/// Redis closes the connection of a request that is too large, mostly before its error can be read.
+/// A proxy may reply with an error of its own. A timeout shows only that the upload is slow.
+fn may_be_too_large(stored: &BackendResult<bool>) -> bool {
+    stored.as_ref().is_err_and(|failure| {
+        failure.kind == BackendErrorKind::Transient
+            && failure.applied == Applied::Unknown
+            && matches!(failure.away, Away::Unreachable | Away::No)
+    })
+}

@@ -1,0 +1,6 @@
+//! What a manager knows of its server's health, and of its own.
+
+pub(crate) mod hedge;
+pub(crate) mod latency;
+pub(crate) mod outage;
+pub(crate) mod stalls;

@@ -1,0 +1,175 @@
+//! [`Outages`]: the one place that knows whether a server is away.
+//!
+//! Requests report how they have ended, and [`state`] draws the conclusions. Calls, the circuit
+//! breaker and the log ask here. How long a call waits for an outage is up to that call.
+
+mod state;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(crate) use self::state::Probes;
+use self::state::{Event, GAP, Outage, State};
+use crate::backend::{Acquired, Away, Backend, BackendError, BackendResult};
+use crate::background::clock::BootInstant;
+use crate::key::Key;
+use crate::sync::Mutex;
+
+pub(crate) struct Outages {
+    /// Says which node of a cluster has a key.
+    backend: Arc<dyn Backend>,
+    /// False if all states are `Up`, so that a healthy call needs no mutex.
+    has_failures: AtomicBool,
+    servers: Mutex<Servers>,
+}
+
+#[derive(Default)]
+struct Servers {
+    /// The backend as a whole. It gets every event.
+    whole: State,
+    /// The nodes of a cluster that are not `Up`, by address. Each gets the events of its own keys.
+    nodes: HashMap<Arc<str>, State>,
+    /// The text of the last failure.
+    reason: String,
+}
+
+/// Where the keys of a request are.
+enum Place {
+    /// The backend is no cluster, or its nodes are not known yet.
+    Whole,
+    Node(Arc<str>),
+    SeveralNodes,
+}
+
+impl Outages {
+    pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
+        Self {
+            backend,
+            has_failures: AtomicBool::new(false),
+            servers: Mutex::default(),
+        }
+    }
+
+    /// Returns false if no request has failed lately, so that there is nothing to ask.
+    pub(crate) fn has_failures(&self) -> bool {
+        self.has_failures.load(Ordering::Relaxed)
+    }
+
+    /// Records how an acquire of `keys` has ended.
+    pub(crate) fn record(&self, keys: &[Key], reply: &BackendResult<Acquired>, sent: BootInstant, now: BootInstant) {
+        match reply {
+            Err(failure) if failure.is_away() => {
+                self.servers.lock().reason.clone_from(&failure.reason);
+                let away = failure.away;
+                self.apply(keys, Event::Failed { sent, away }, now);
+            }
+            Ok(Acquired::Granted { .. }) => drop(self.apply(keys, Event::Granted, now)),
+            Ok(_) | Err(_) => self.record_reply(keys, now),
+        }
+    }
+
+    /// Records a reply that is no grant. `keys` is empty if the request was not about a lock.
+    pub(crate) fn record_reply(&self, keys: &[Key], now: BootInstant) {
+        if self.has_failures() {
+            self.apply(keys, Event::Replied, now);
+        }
+    }
+
+    /// Records that a call begins or has failed, and has been active `since` then. Returns the
+    /// probes that the caller must send.
+    pub(crate) fn record_call(&self, since: BootInstant, now: BootInstant) -> Probes {
+        self.apply(&[], Event::Call { since }, now)
+    }
+
+    pub(crate) fn record_failed_probes(&self, now: BootInstant) {
+        self.apply(&[], Event::ProbesFailed, now);
+    }
+
+    /// If two failures confirm that the server of `keys` is away, returns from when on a body may
+    /// run without its lock.
+    pub(crate) fn away_from(&self, keys: &[Key], now: BootInstant) -> Option<BootInstant> {
+        self.state_of(keys, now).confirmed().map(Outage::away_from)
+    }
+
+    /// Returns true once that time has come.
+    pub(crate) fn is_away(&self, keys: &[Key], now: BootInstant) -> bool {
+        self.away_from(keys, now).is_some_and(|from| from <= now)
+    }
+
+    /// Returns true if the server of `keys` has failed, and all requests have been failing for so
+    /// long that a new call should not wait for that to end.
+    pub(crate) fn is_long(&self, keys: &[Key], now: BootInstant) -> bool {
+        self.has_failures() && self.state_of(&[], now).is_long(now) && self.state_of(keys, now) != State::Up
+    }
+
+    /// Returns true if the last requests have not found the backend away.
+    pub(crate) fn is_up(&self, now: BootInstant) -> bool {
+        self.state_of(&[], now) == State::Up
+    }
+
+    /// Returns the error for a call that is not sent, if the circuit breaker is open.
+    pub(crate) fn rejection(&self, now: BootInstant) -> Option<BackendError> {
+        match self.state_of(&[], now) {
+            state @ State::Down(outage) if state.is_long(now) => Some(self.not_attempted(outage, now)),
+            _ => None,
+        }
+    }
+
+    /// Returns the error for a call that is not sent, if the server of `keys` is away and has just
+    /// failed to reply. A server that refuses requests is worth asking: it can report a conflict.
+    pub(crate) fn recent_silence(&self, keys: &[Key], now: BootInstant) -> Option<BackendError> {
+        let outage = self.state_of(keys, now).confirmed()?;
+        if outage.away == Away::Refusing || now < outage.away_from() {
+            return None;
+        }
+        let is_recent = now.since(outage.failed_at) < GAP || self.rejection(now).is_some();
+        is_recent.then(|| self.not_attempted(outage, now))
+    }
+
+    fn not_attempted(&self, outage: Outage, now: BootInstant) -> BackendError {
+        let reason = format!(
+            "not attempted, because requests have been failing for {} s; last error: {}",
+            now.since(outage.since).as_secs(),
+            self.servers.lock().reason
+        );
+        BackendError::transient(outage.away, reason)
+    }
+
+    fn state_of(&self, keys: &[Key], now: BootInstant) -> State {
+        let place = self.place_of(keys);
+        let servers = self.servers.lock();
+        let state = match place {
+            Place::Whole => servers.whole,
+            Place::Node(address) => servers.nodes.get(&address).copied().unwrap_or_default(),
+            // A failed request does not say which of its nodes are away, but the probes do.
+            Place::SeveralNodes if matches!(servers.whole, State::Down(_)) => servers.whole,
+            Place::SeveralNodes => State::Up,
+        };
+        state.at(now)
+    }
+
+    fn apply(&self, keys: &[Key], event: Event, now: BootInstant) -> Probes {
+        let place = self.place_of(keys);
+        let servers = &mut *self.servers.lock();
+        let (whole, probes) = servers.whole.step(event, now);
+        servers.whole = whole;
+        if let Place::Node(address) = place {
+            let node = servers.nodes.entry(address).or_default();
+            (*node, _) = node.step(event, now);
+        }
+        servers.nodes.retain(|_, node| node.at(now) != State::Up);
+        let has_failures = servers.whole != State::Up || !servers.nodes.is_empty();
+        self.has_failures.store(has_failures, Ordering::Relaxed);
+        probes
+    }
+
+    fn place_of(&self, keys: &[Key]) -> Place {
+        let mut nodes = keys.iter().map(|key| self.backend.node_of(key.name()));
+        let first = nodes.next().flatten();
+        if nodes.any(|other| other != first) {
+            return Place::SeveralNodes;
+        }
+        first.map_or(Place::Whole, Place::Node)
+    }
+}
