@@ -1,4 +1,10 @@
 //! A call's position in the server's wait queue, and the grants that arrive for it.
+//!
+//! A release grants the whole ttl, but only if the waiter's connection for notifications is open,
+//! or a killed waiter would block the lock. Redis tells that by `PUBSUB NUMSUB`, which on a cluster
+//! counts only the subscribers of the same node. On PostgreSQL, the listening session holds an
+//! advisory lock. Any other waiter is told to ask, as is one whose grant a replica must confirm,
+//! and every waiter in memory, where asking is free. Polls find a lost message.
 
 use super::grant::{Grant, Timing};
 use super::polls::Polls;

@@ -1,4 +1,7 @@
 //! Detects a fork. The child shares its parent's sockets, and has none of its other threads.
+//!
+//! So the manager refuses to give a child the `Acquirer`, which every operation needs first, and
+//! its handles release nothing.
 
 /// The process in which this value was created.
 pub(crate) struct Process(forkguard::Guard);

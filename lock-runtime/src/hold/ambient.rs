@@ -2,6 +2,9 @@
 //!
 //! This module has all thread-locals and task-locals that say so. Code that moves to another task
 //! or thread takes a [`Captured`] along.
+//!
+//! The manager and the job are of higher layers, so they are [`Erased`]. With a task-local in each
+//! layer, the code that captures would have to know all of them.
 
 use std::any::Any;
 use std::cell::RefCell;

@@ -1,5 +1,9 @@
 //! [`Hold`]: the leases of one call. The call acquires them in order, runs one [`body`] under all
 //! of them, and releases them. A call with one attribute has a list of one.
+//!
+//! Until it has them all, a call is only a waiter: its leases count for re-entry and for deadlocks,
+//! but keep no shield running and admit no call during a shutdown. Calls can share a lease, and a
+//! call can lose any of its leases, so its commits and its watch belong to the hold.
 
 pub(crate) mod ambient;
 pub(crate) mod blocking;

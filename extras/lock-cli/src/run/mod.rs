@@ -1,4 +1,7 @@
 //! The `run` command: runs another program under a lock.
+//!
+//! This process holds the lease, and keeps sending its deadline to a watchdog. That kills the
+//! command before then, so safety needs nothing from a process that is dead or stopped.
 
 mod args;
 #[cfg(unix)]

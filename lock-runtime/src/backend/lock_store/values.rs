@@ -1,4 +1,7 @@
 //! Schedules and cached results, on a store's `get` and `compare_and_set`.
+//!
+//! A store cannot do both in one step, so a call with `once` reads the result before its acquire
+//! and again under the lock, and stores its own before the release.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

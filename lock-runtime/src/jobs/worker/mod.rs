@@ -20,6 +20,13 @@
 //!
 //! A group's next job becomes first only when the previous one has ended, so its position is behind
 //! all calls that waited by then. Its first try passes no waiter.
+//!
+//! # Lower locks and shutdown
+//!
+//! A job waits for the locks of its lower attributes in its slot. If that wait ends without the
+//! lock, the worker releases the upper locks and postpones the job, which uses no attempt. Just
+//! before the manager closes, the background thread hands back the jobs whose tasks have not ended,
+//! so a body that blocks its thread costs no attempt either.
 
 mod admission;
 mod attempts;
