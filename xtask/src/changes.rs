@@ -1,4 +1,4 @@
-//! Finds the changed files, so that `cargo xtask ci` can skip the stores that are unchanged.
+//! Finds the changed files, so that `cargo xtask ci` can skip the steps whose code is unchanged.
 
 use std::fs;
 use std::path::PathBuf;

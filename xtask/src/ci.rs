@@ -29,30 +29,33 @@ pub(crate) struct Flags {
 
 type Step = (&'static str, fn(&Shell) -> Result<()>);
 
-/// The steps of each merge, which must fit into 25 minutes on two cores. Those that fail fastest
+/// The steps of each merge, which must fit into 15 minutes on two cores. Those that fail fastest
 /// come first.
 const EACH_MERGE: &[Step] = &[
     ("format", format),
     ("luacheck", lua::check),
     ("clippy", clippy),
-    ("without features", |shell| clippy_with(shell, "")),
-    ("PostgreSQL alone", postgres_alone),
     ("documentation", documentation),
     ("suites", test::suites),
     ("doctests", test::doctests),
     ("compile-fail", test::compile_fail),
-    ("integrations", integrations::test),
 ];
 
-/// These run each night, and also for a merge that changes the crate `lock-NAME`.
-const STORES: &[Step] = &[
-    ("kubernetes", kubernetes::check),
-    ("etcd", etcd::check),
-    ("mysql", mysql::check),
+/// These run each night, and also for a merge that changes one of their folders.
+const IF_CHANGED: &[(Step, &[&str])] = &[
+    (("integrations", integrations::test), integrations::TESTED),
+    (
+        ("page", test::page),
+        &["extras/lock-cli/src/serve", "extras/lock-cli/tests/cli/page"],
+    ),
+    (("kubernetes", kubernetes::check), &["extras/lock-kubernetes"]),
+    (("etcd", etcd::check), &["extras/lock-etcd"]),
+    (("mysql", mysql::check), &["extras/lock-mysql"]),
 ];
 
 /// Each of these is a job of its own, so none may rely on an earlier step.
 const EACH_NIGHT: &[Step] = &[
+    ("all suites", test::all_suites),
     ("interop", test::interop),
     ("warnings", test::warnings),
     ("coverage", test::coverage),
@@ -94,23 +97,24 @@ const EACH_NIGHT: &[Step] = &[
 
 impl Flags {
     fn steps(&self, shell: &Shell) -> Result<Vec<Step>> {
+        let if_changed = &Vec::from_iter(IF_CHANGED.iter().map(|(step, _)| *step))[..];
         if let Some(prefix) = &self.only {
             let each_merge = if self.nightly { &[] } else { EACH_MERGE };
-            let mut steps = [each_merge, STORES, EACH_NIGHT].concat();
+            let mut steps = [each_merge, if_changed, EACH_NIGHT].concat();
             let names = Vec::from_iter(steps.iter().map(|(name, _)| *name)).join(", ");
             steps.retain(|(name, _)| name.starts_with(prefix));
             ensure!(!steps.is_empty(), "there is no step `{prefix}`; there are: {names}");
             return Ok(steps);
         }
         if self.nightly {
-            return Ok([STORES, EACH_NIGHT].concat());
+            return Ok([if_changed, EACH_NIGHT].concat());
         }
         let (mut steps, base) = (EACH_MERGE.to_vec(), changes::base(shell));
-        for step @ (name, _) in STORES {
-            if changes::touches(shell, &base, &format!("extras/lock-{name}")) {
+        for (step @ (name, _), folders) in IF_CHANGED {
+            if folders.iter().any(|folder| changes::touches(shell, &base, folder)) {
                 steps.push(*step);
             } else {
-                eprintln!("{name}: skipped, because lock-{name} has not changed since {base}");
+                eprintln!("{name}: skipped, because its code has not changed since {base}");
             }
         }
         Ok(steps)
@@ -205,6 +209,9 @@ fn fuzz_targets(shell: &Shell) -> Result<()> {
 
 /// Checks combinations of features that the other steps do not build.
 fn feature_sets(shell: &Shell) -> Result<()> {
+    clippy_with(shell, "")?;
+    clippy_with(shell, "macros,postgres")?;
+    clippy_with(shell, "macros,postgres,queue")?;
     clippy_with(shell, "macros,queue,tls-ring")?;
     clippy_with(shell, "macros,redis")?;
     clippy_with(shell, "redlock")?;
@@ -218,11 +225,6 @@ fn feature_sets(shell: &Shell) -> Result<()> {
     )?;
     shell.run(&mut shell.cargo(["test", "--package", "lock-runtime"]))?;
     shell.run(&mut shell.cargo("test --doc --package lock-runtime --features sqlx -- sqlx Tied".split(' ')))
-}
-
-fn postgres_alone(shell: &Shell) -> Result<()> {
-    clippy_with(shell, "macros,postgres")?;
-    clippy_with(shell, "macros,postgres,queue")
 }
 
 fn clippy_with(shell: &Shell, features: &str) -> Result<()> {

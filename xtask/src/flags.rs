@@ -15,7 +15,7 @@ pub(crate) enum Task {
     /// Each test runs once, without retries: with cargo-nextest if it is installed, else with
     /// `cargo test`. The tests start Redis and PostgreSQL on 127.0.0.1, and end them. If these are
     /// missing, they are installed from Debian's packages (as root, or by sudo without a password);
-    /// their services are not started. `cargo xtask ci` runs all tests.
+    /// their services are not started. `cargo xtask ci` runs more tests.
     Test {
         /// Only the tests that depend on the server, on this one; it is fetched from conda-forge or
         /// Debian into target/servers
@@ -71,7 +71,7 @@ pub(crate) enum Task {
     /// Run everything that must hold before a change is merged
     ///
     /// Formatting, clippy, documentation and the tests; each step runs even if an earlier one has
-    /// failed. It also installs PgBouncer, Prometheus and Chromium.
+    /// failed. It also installs PgBouncer, and what else a step needs.
     Ci(ci::Flags),
 }
 

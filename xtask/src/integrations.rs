@@ -11,6 +11,8 @@ use crate::shell::Shell;
 
 pub(crate) const FOLDER: &str = "tests/integrations";
 const EXAMPLE: &str = "examples/accounts";
+/// The tests, and the parts of the library that no other suite covers.
+pub(crate) const TESTED: &[&str] = &[FOLDER, EXAMPLE, "lock-runtime/src/transaction", "lock-runtime/src/web"];
 /// How the paths to other packages begin in the two manifests, with the folders that they mean.
 const OTHER_PACKAGES: [(&str, &str); 3] = [
     ("\"../../lock-runtime", "lock-runtime"),

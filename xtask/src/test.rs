@@ -85,15 +85,42 @@ pub(crate) fn plain_cargo(shell: &Shell) -> Result<()> {
     shell.run(shell.cargo(["test"]).envs(missing))
 }
 
+/// Runs the tests of the profile `merge` in `.config/nextest.toml`, or without nextest all of them.
+///
+/// # Errors
+/// When a program is missing, or a test fails.
+pub(crate) fn suites(shell: &Shell) -> Result<()> {
+    if !has_nextest(shell) {
+        return all_suites(shell);
+    }
+    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, TWEMPROXY, OPENSSL].concat()).provide(shell)?;
+    with_postgres(
+        shell,
+        test_runner(shell, WORKSPACE).args(["--tests", "--profile=merge"]),
+    )
+}
+
 /// Runs the unit tests and the suites on both servers. They include the faults, the random programs,
 /// the simulation, the CLI and the examples.
 ///
 /// # Errors
 /// When a program is missing, or a test fails.
-pub(crate) fn suites(shell: &Shell) -> Result<()> {
+pub(crate) fn all_suites(shell: &Shell) -> Result<()> {
     let programs = [REDIS, POSTGRES, PGBOUNCER, TWEMPROXY, OPENSSL, BROWSER, PROMETHEUS];
     packages::missing(shell, &programs.concat()).provide(shell)?;
     with_postgres(shell, heavy_test_runner(shell).arg("--tests"))
+}
+
+/// Runs the tests of the CLI's page in a browser.
+///
+/// # Errors
+/// When a program is missing, or a test fails.
+pub(crate) fn page(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[REDIS, POSTGRES, BROWSER].concat()).provide(shell)?;
+    with_postgres(
+        shell,
+        heavy_test_runner(shell).args(["--test=cli", "--", "page::", "shop::"]),
+    )
 }
 
 /// # Errors
