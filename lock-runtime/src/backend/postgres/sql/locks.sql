@@ -33,7 +33,7 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
 
 -- Advances a lock's horizon to its oldest live row, so that searches skip the deleted rows below
 -- it. Returns the pid of a session whose old snapshot blocks VACUUM, or NULL if none is found.
--- The caller must hold the advisory lock of `lock_name`; `../mod.rs` says why.
+-- The caller must hold the advisory lock of `lock_name`; `../locks/mod.rs` says why.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE

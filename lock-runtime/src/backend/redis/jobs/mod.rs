@@ -118,7 +118,8 @@ impl RedisJobBackend {
     fn damage(&self) -> BackendError {
         let reason = format!(
             "no job can run, because some of the job queue's Redis keys were evicted or deleted; set \
-             `maxmemory-policy noeviction`, and restore a backup, or run `DEL {}`. The queue's jobs are then lost",
+             `maxmemory-policy noeviction`, and restore a backup, or run `DEL {}`. The queue's jobs are then lost, also \
+             those that were enqueued since",
             self.keys.join(" ")
         );
         BackendError::permanent(reason)

@@ -7,7 +7,7 @@
 -- - at most one of the two flags below
 
 -- A waiter appends this to the value of an exclusive lock. The holder's release then does not just
--- delete the lock, but passes it on. Keep in sync with `reply.rs`.
+-- delete the lock, but passes it on. Keep in sync with `locks/reply.rs`.
 local WAITERS_FLAG = '\t-waited'
 -- The lock has no holder, and is kept for the waiter whose value this is. A plain SET ignores the
 -- wait queue, so the key must not be free.
