@@ -143,12 +143,13 @@ async fn call_is_not_skipped_for_unconfirmed_grant_of_another_manager() {
 #[distributed_lock(key = "invoice:<number>", once = "1h", fingerprint = (), ttl = "5s", manager = locks)]
 async fn invoice(locks: &LockManager, number: usize, body: impl Future<Output = ()>) -> Result<String, LockError> {
     body.await;
-    Ok("x".repeat(10_000))
+    Ok("x".repeat(30_000))
 }
 
 #[tokio::test]
 async fn large_results_are_stored_although_replica_freezes() {
-    const CALLS: usize = 30;
+    // Eight results fill the lane, so the last ones wait for longer than their ttl.
+    const CALLS: usize = 48;
     let pair = Replication::start(1);
     let locks = manager(&pair.master.url(), "one").await;
     let (have_begun, is_frozen) = (Barrier::new(CALLS + 1), Barrier::new(CALLS + 1));
