@@ -160,8 +160,11 @@ impl JobBackend for RedisJobBackend {
         let whole = representative(batch).map(|job| (job.limit.min(MAX_COUNT), job.id.to_string()));
         // ElastiCache Serverless takes at most 3,999 arguments, so a job has only three.
         let jobs = batch.iter().map(|job| {
-            let (id, attempts, delay) = (job.id, job.max_attempts, millis(job.delay));
-            let (after, at) = (job.due.after_ms, job.due.at_ms);
+            let id = job.id;
+            let delay = millis(job.delay);
+            let attempts = job.max_attempts;
+            let after = job.due.after_ms;
+            let at = job.due.at_ms;
             let digest = job.digest.as_deref().unwrap_or_default();
             let fields = format!("{id} {delay} {attempts} {after} {at} {digest}");
             (fields, &job.group, &job.payload)
