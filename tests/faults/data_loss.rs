@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::{Fence, LockGuard, LockManager, LostReason};
 use lock_tests::common::{LONG, ms};
-use lock_tests::{Backend, SOON, Server, TIMEOUT, eventually, on_each_server, until_renewed, within};
+use lock_tests::{Backend, Proxy, SOON, Server, TIMEOUT, eventually, on_each_server, until_renewed, within};
 
 use crate::support::{connected, redis};
 
@@ -114,6 +114,20 @@ async fn reconnect_triggers_check_of_rarely_renewed_lease(backend: Backend) {
     })
     .await;
     assert_eq!(is_lost_soon(&guard).await, LostReason::Missing);
+}
+
+#[tokio::test]
+async fn session_that_replaces_a_silent_one_triggers_check_of_rarely_renewed_lease() {
+    let [former, empty] = [(); 2].map(|()| Backend::Postgres.start());
+    drop(LockManager::connect(&empty.url()).await.unwrap());
+    let proxy = Proxy::to(&*former);
+    let manager = LockManager::connect(&proxy.url()).await.unwrap();
+    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+    proxy.hold_back();
+    proxy.lead_to(&*empty);
+    eventually("a new session", TIMEOUT, async || manager.inspect("job").await.is_ok()).await;
+    let reason = within(TIMEOUT, "the loss", guard.lease().lost()).await;
+    assert_eq!(reason, LostReason::Missing);
 }
 
 #[on_each_server]
