@@ -34,7 +34,7 @@ pub(crate) struct Flags {
     /// Use fewer rounds and smaller numbers, to check that it runs
     #[arg(long)]
     quick: bool,
-    /// Reach the servers through a proxy with this round-trip time, such as 40ms
+    /// Reach the servers through a proxy with this round-trip time, such as 40ms; 0s means loopback
     #[arg(long, value_name = "DURATION")]
     rtt: Option<humantime::Duration>,
     /// Compare the scenarios `build`, `size`, `calls`, `nearby`, `busy`, `jobs` and `fleet` with this git revision

@@ -12,8 +12,8 @@ use crate::report::{Failures, Scenario, save};
 pub(crate) const LIMIT: Duration = Duration::from_secs(180);
 /// The fewest steps that give a useful median.
 const MIN_STEPS: u32 = 5;
-/// With a simulated round-trip time, results hardly vary, so a few rounds are enough.
-const MAX_ROUNDS_WITH_RTT: usize = 3;
+/// The round-trip times within a zone, and between the zones of a region.
+const NEARBY: [Duration; 2] = [Duration::from_micros(250), Duration::from_millis(1)];
 
 /// One run of the benchmark.
 pub(crate) struct Bench {
@@ -57,7 +57,12 @@ impl Bench {
         &self.options.folder
     }
 
-    /// The round-trip time to the servers; `None` on loopback.
+    /// The round-trip times of a scenario for a nearby server.
+    pub(crate) fn distances(&self) -> Vec<Duration> {
+        self.rtt().map_or(NEARBY.to_vec(), |rtt| vec![rtt])
+    }
+
+    /// The round-trip time that replaces each scenario's own.
     pub(crate) fn rtt(&self) -> Option<Duration> {
         self.options.rtt
     }
@@ -81,7 +86,6 @@ impl Bench {
         variants: &[&'static str],
         mut run: impl FnMut(&'static str) -> Result<Measured>,
     ) {
-        let rounds = self.rtt().map_or(rounds, |_| rounds.min(MAX_ROUNDS_WITH_RTT));
         for round in 1..=rounds {
             // Alternate the order, so that no variant always follows the same one.
             let mut order = variants.to_vec();

@@ -25,7 +25,7 @@ pub(crate) struct Options {
     /// Use fewer rounds and smaller numbers
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Reach the servers through a proxy with this round-trip time, such as 40ms
+    /// Reach the servers through a proxy with this round-trip time, such as 40ms; 0s means loopback
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) rtt: Option<Duration>,
     /// Compare the scenarios `calls`, `busy`, `jobs` and `fleet` with this git revision

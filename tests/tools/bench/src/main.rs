@@ -2,6 +2,7 @@
 
 mod bench;
 mod calls;
+mod delay;
 mod flags;
 mod report;
 mod scenarios;

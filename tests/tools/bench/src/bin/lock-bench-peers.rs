@@ -12,8 +12,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use redis::Script;
 use redis::aio::MultiplexedConnection;
+use redis::io::tcp::TcpSettings;
+use redis::{IntoConnectionInfo as _, Script};
 use uuid::Uuid;
 
 use self::closed_loop::{WARM_UP, read_line, wait_for_driver};
@@ -50,9 +51,10 @@ async fn run() -> Result<()> {
         let manager = &*Box::leak(Box::new(rslock::LockManager::new(vec![plan.url.clone()])));
         return measure(&plan, move |id| with_rslock(manager, id)).await;
     }
-    let connection = redis::Client::open(&*plan.url)?
-        .get_multiplexed_async_connection()
-        .await?;
+    // With Nagle's algorithm, a request would wait for the replies to earlier ones.
+    let settings = TcpSettings::default().set_nodelay(true);
+    let client = redis::Client::open(plan.url.as_str().into_connection_info()?.set_tcp_settings(settings))?;
+    let connection = client.get_multiplexed_async_connection().await?;
     match plan.call {
         Call::Permits | Call::Shared => measure(&plan, move |id| semaphore_by_hand(connection.clone(), id)).await,
         Call::PermitsOfOneKey | Call::SharedOneKey => {

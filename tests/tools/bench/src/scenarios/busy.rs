@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
-use lock_test_postgres::{PgBouncer, PostgresServer};
-use lock_tests::Proxy;
+use lock_test_postgres::PgBouncer;
 use tokio_postgres::NoTls;
 
 use crate::bench::{Bench, Measured};
 use crate::calls::{self, BASELINE, Call, Hold, Measurement, Mode, Patience, Plan};
+use crate::delay::Delay;
 use crate::report::{Failures, Scenario, statistics};
-use crate::server::Server;
+use crate::server::{Server, new_postgres};
 
 const OURS: &str = "ours";
 const ADVISORY: &str = "pg_advisory_lock";
@@ -87,15 +87,15 @@ fn compare(bench: &Bench, name: &str, backend: Backend, case: Case) -> Result<()
 }
 
 /// Each run gets its own server, because the schemas of two revisions may differ.
-fn on_new_server<T>(backend: Backend, rtt: Duration, run: impl FnOnce(String) -> T) -> T {
+fn on_new_server<T>(backend: Backend, rtt: Duration, run: impl FnOnce(String) -> Result<T>) -> Result<T> {
     if backend == Backend::Redis {
-        let server = Server::start(Some(rtt));
-        return run(server.url());
+        let server = Server::redis();
+        let route = server.route(rtt)?;
+        return run(route.url.clone());
     }
-    let mut server = PostgresServer::start();
-    server.set("fsync", "on");
+    let server = new_postgres();
     let pooler = (backend == Backend::PgBouncer).then(|| PgBouncer::to(&server));
-    let proxy = Proxy::with_rtt(pooler.as_ref().map_or(server.port(), PgBouncer::port), rtt);
+    let proxy = Delay::start(pooler.as_ref().map_or(server.port(), PgBouncer::port), rtt)?;
     run(server.url_at(proxy.port()))
 }
 

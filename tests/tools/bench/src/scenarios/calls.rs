@@ -1,11 +1,10 @@
 //! Scenarios `calls-*` and `postgres-calls-*`: each kind of annotated call, and with `--baseline` the
 //! same calls with another revision of the library.
 
+use std::cell::LazyCell;
 use std::time::Duration;
 
 use anyhow::Result;
-use lock_test_postgres::PostgresServer;
-use lock_tests::Proxy;
 
 use crate::bench::{Bench, Measured};
 use crate::calls::{self, BASELINE, BY_HAND, Call, Measurement, Plan, RSLOCK};
@@ -18,8 +17,12 @@ const OURS: &str = "ours";
 /// milliseconds.
 type Case = (&'static str, Call, u32, u32, u64);
 
-const CASES: [Case; 14] = [
+const CASES: [Case; 17] = [
     ("retry", Call::OneKey, 1, 1, 20),
+    ("run", Call::Run, 1, 1, 20),
+    ("guard", Call::Guard, 1, 1, 20),
+    ("long-key", Call::LongKey, 1, 1, 20),
+    ("large-once", Call::LargeOnce, 1, 1, 20),
     ("shared", Call::Shared, 1, 1, 20),
     ("permits", Call::Permits, 1, 1, 20),
     ("two-keys", Call::CommonKey, 1, 1, 20),
@@ -27,11 +30,10 @@ const CASES: [Case; 14] = [
     ("queue", Call::Direct, 1, 1, 20),
     ("fail", Call::OwnKey, 1, 1, 20),
     ("skip", Call::Skip, 1, 1, 20),
-    ("load-own-keys", Call::Retry, 1, 64, 0),
-    ("load-two-keys", Call::TwoKeys, 1, 64, 0),
+    ("load-own-keys", Call::Retry, 1, 64, 1),
+    ("load-two-keys", Call::TwoKeys, 1, 64, 1),
     ("load-one-key", Call::OneKey, 1, 64, 40),
     ("load-processes", Call::OneKey, 4, 16, 40),
-    ("load-nearby-worker", Call::Job, 1, 128, 0),
     ("load-worker", Call::Job, 1, 128, 20),
 ];
 
@@ -46,9 +48,8 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
         } else {
             Vec::new()
         };
-        compare(bench, case, scenario, peers, |variant| {
-            let server = Server::start(rtt(bench, case));
-            Ok(figures(&measure(bench, variant, case, server.url())?))
+        compare(bench, scenario, peers, |variant| {
+            measure(bench, variant, case, &Server::redis())
         })?;
     }
     Ok(())
@@ -60,33 +61,20 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
         if !bench.wants(&scenario.name) {
             continue;
         }
-        // Each revision gets its own server, because their schemas may differ.
-        let servers = [(); 2].map(|()| {
-            let mut server = PostgresServer::start();
-            server.set("fsync", "on");
-            let proxy = rtt(bench, case).map(|rtt| Proxy::with_rtt(server.port(), rtt));
-            (
-                server.url_at(proxy.as_ref().map_or(server.port(), Proxy::port)),
-                proxy,
-                server,
-            )
-        });
-        compare(bench, case, scenario, Vec::new(), |variant| {
-            let (url, ..) = &servers[usize::from(variant == OURS)];
-            Ok(figures(&measure(bench, variant, case, url.clone())?))
+        let servers = [(); 2].map(|()| LazyCell::new(Server::postgres));
+        compare(bench, scenario, Vec::new(), |variant| {
+            measure(bench, variant, case, &servers[usize::from(variant == OURS)])
         })?;
     }
     Ok(())
 }
 
-fn rtt(bench: &Bench, (.., milliseconds): Case) -> Option<Duration> {
-    bench
-        .rtt()
-        .or((milliseconds > 0).then(|| Duration::from_millis(milliseconds)))
+fn rtt(bench: &Bench, (.., milliseconds): Case) -> Duration {
+    bench.rtt().unwrap_or(Duration::from_millis(milliseconds))
 }
 
 fn scenario(bench: &Bench, name: &str, case @ (_, _, processes, tasks, _): Case) -> Scenario {
-    let rtt = rtt(bench, case).unwrap_or_default();
+    let rtt = rtt(bench, case);
     let mut scenario = Scenario::new(name, &format!("{processes} × {tasks} tasks at {rtt:?}"));
     if let Some(revision) = bench.baseline() {
         scenario = scenario.base(BASELINE).note(format!("The baseline is {revision}."));
@@ -99,30 +87,29 @@ fn scenario(bench: &Bench, name: &str, case @ (_, _, processes, tasks, _): Case)
 
 fn compare(
     bench: &Bench,
-    (.., milliseconds): Case,
     mut scenario: Scenario,
     mut variants: Vec<&'static str>,
     run: impl FnMut(&'static str) -> Result<Measured>,
 ) -> Result<()> {
     variants.push(OURS);
     variants.extend(bench.baseline().map(|_| BASELINE));
-    // On loopback, results vary by about 20 % between rounds, so run more rounds.
-    let rounds = if milliseconds > 0 { 3 } else { 7 };
-    bench.rounds(&mut scenario, bench.size(rounds, 2), &variants, run);
+    bench.rounds(&mut scenario, bench.size(3, 2), &variants, run);
     bench.finish(scenario)
 }
 
-fn measure(bench: &Bench, variant: &str, case: Case, url: String) -> Result<Measurement> {
+fn measure(bench: &Bench, variant: &str, case: Case, server: &Server) -> Result<Measured> {
+    let route = server.route(rtt(bench, case))?;
     let (_, call, processes, tasks, _) = case;
     let plan = Plan {
-        url,
+        url: route.url.clone(),
         namespace: calls::new_namespace(),
         call,
         tasks,
         // A job takes several round trips, so measure for longer.
         time: bench.window() * if call == Call::Job { 3 } else { 1 },
     };
-    calls::measure(&calls::program(bench, variant)?, &vec![plan; processes as usize])
+    let plans = vec![plan; processes as usize];
+    Ok(figures(&calls::measure(&calls::program(bench, variant)?, &plans)?))
 }
 
 fn figures(measurement: &Measurement) -> Measured {

@@ -3,15 +3,15 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use lock_test_postgres::{PgBouncer, PostgresServer};
-use lock_tests::Proxy;
+use lock_tests::{Proxy, RedisServer};
 
-use super::jobs::{compare, cpu_time, new_postgres, open_snapshot};
+use super::jobs::{compare, open_snapshot};
 use crate::bench::{Bench, Measured, float};
 use crate::calls::{self, FleetPlan, FleetWork};
 use crate::report::Scenario;
-use crate::server::Server;
+use crate::server::{cpu_seconds, cpu_time, new_postgres};
 use crate::worker::Worker;
 
 type Case = (&'static str, &'static str, FleetWork);
@@ -40,9 +40,10 @@ const FIGURES: [(&str, &str); 3] = [("requests", ""), ("server CPU", "ms"), ("se
 
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
     each_case(bench, "redis", &CASES, |variant, work, replicas| {
-        let server = Server::start(Some(bench.rtt().unwrap_or_default()));
-        let read = || Ok((server.commands().context("a proxy")?, server.cpu_seconds()?));
-        measure(bench, variant, &plan(bench, server.url(), work, replicas), || {}, read)
+        let server = RedisServer::start();
+        let proxy = Proxy::with_rtt(server.port(), bench.rtt().unwrap_or_default());
+        let read = || Ok((proxy.commands(), cpu_seconds(&server)?));
+        measure(bench, variant, &plan(bench, proxy.url(), work, replicas), || {}, read)
     })
 }
 

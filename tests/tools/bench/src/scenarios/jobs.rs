@@ -7,21 +7,22 @@ use std::collections::HashMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lock_test_postgres::PostgresServer;
-use lock_tests::{Proxy, RedisServer};
+use lock_tests::Proxy;
 use tokio_postgres::NoTls;
 
 use crate::bench::{Bench, Measured, float};
 use crate::calls::{self, BASELINE, JobPlan, JobWork};
 use crate::report::Scenario;
+use crate::server::{Server, cpu_time, new_postgres};
 use crate::worker::Worker;
 
 const OURS: &str = "ours";
 const RTT: Duration = Duration::from_millis(20);
 
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
-    let new_server = || Server::Redis(RedisServer::start());
+    let new_server = Server::redis;
     round_trips(bench, "redis", new_server)?;
     batch::run(bench, "redis", new_server)?;
     scheduled::run(bench, "redis", new_server)?;
@@ -29,50 +30,14 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
 }
 
 pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
-    let (backend, new_server) = (format!("postgres-{major}"), || Server::Postgres(new_postgres()));
+    let backend = format!("postgres-{major}");
+    let new_server = Server::postgres;
     round_trips(bench, &backend, new_server)?;
     idle(bench, &backend)?;
     batch::run(bench, &backend, new_server)?;
     batch::in_transaction(bench, &backend)?;
     scheduled::run(bench, &backend, new_server)?;
     held_keys(bench, &backend, new_server)
-}
-
-/// Each run gets its own server, because the schemas of two revisions may differ.
-enum Server {
-    Redis(RedisServer),
-    Postgres(PostgresServer),
-}
-
-impl Server {
-    fn url(&self) -> String {
-        match self {
-            Server::Redis(server) => server.url(),
-            Server::Postgres(server) => server.url(),
-        }
-    }
-
-    /// Returns a new proxy and its URL.
-    fn proxy(&self, rtt: Duration) -> (Proxy, String) {
-        let (port, url) = match self {
-            Server::Redis(server) => (server.port(), server.url()),
-            Server::Postgres(server) => (server.port(), server.url()),
-        };
-        let proxy = Proxy::with_rtt(port, rtt);
-        let url = url.replace(&format!(":{port}"), &format!(":{}", proxy.port()));
-        (proxy, url)
-    }
-
-    /// Counts the requests so far, by a byte that each of them contains.
-    fn requests(&self, proxy: &Proxy) -> u64 {
-        proxy.requests_with(if matches!(self, Server::Redis(_)) { "\n" } else { "\0" }) as u64
-    }
-}
-
-pub(super) fn new_postgres() -> PostgresServer {
-    let mut server = PostgresServer::start();
-    server.set("fsync", "on");
-    server
 }
 
 fn round_trips(bench: &Bench, backend: &str, new_server: fn() -> Server) -> Result<()> {
@@ -90,8 +55,9 @@ fn round_trips(bench: &Bench, backend: &str, new_server: fn() -> Server) -> Resu
         let scenario = Scenario::new(&format!("jobs-{name}-{backend}"), &format!("{description} at {rtt:?}"));
         compare(bench, scenario, tables, |variant| {
             let server = new_server();
-            let (_proxy, url) = server.proxy(rtt);
-            let mut program = start(bench, variant, [url.clone(), url], work, bench.size(jobs, 5))?;
+            let route = server.route(rtt)?;
+            let urls = [route.url.clone(), route.url.clone()];
+            let mut program = start(bench, variant, urls, work, bench.size(jobs, 5))?;
             program.go()?;
             let [time] = program.outcome::<[Duration; 1]>()?.map(|time| time.as_secs_f64());
             Ok(Measured::of(&[
@@ -130,22 +96,6 @@ pub(super) fn open_snapshot(server: &PostgresServer) -> Result<impl Sized + use<
     Ok((snapshot, runtime))
 }
 
-/// Returns the CPU time of the clients' sessions, in nanoseconds. `sessions` remembers those that have ended.
-pub(super) fn cpu_time(server: &PostgresServer, sessions: &mut HashMap<String, u64>) -> Result<u64> {
-    for pid in server
-        .sql("SELECT pid FROM pg_stat_activity WHERE usename = 'shop'")
-        .lines()
-    {
-        let path = format!("/proc/{pid}/schedstat");
-        // The session may just have ended.
-        if let Ok(text) = std::fs::read_to_string(&path) {
-            sessions.insert(pid.to_owned(), text.split(' ').next().unwrap_or_default().parse()?);
-        }
-    }
-    ensure!(!sessions.is_empty(), "cannot read /proc/PID/schedstat; use Linux");
-    Ok(sessions.values().sum())
-}
-
 fn held_keys(bench: &Bench, backend: &str, new_server: fn() -> Server) -> Result<()> {
     const FREE: &str = "wait of a free key's job";
     const LAST: &str = "from the releases to the last job";
@@ -161,12 +111,14 @@ fn held_keys(bench: &Bench, backend: &str, new_server: fn() -> Server) -> Result
     ];
     compare(bench, scenario, tables, |variant| {
         let (server, rtt) = (new_server(), bench.rtt().unwrap_or_default());
-        // The holder has its own proxy, so that its renewals do not count as the worker's requests.
-        let ((_proxy, client_url), (proxy, worker_url)) = (server.proxy(rtt), server.proxy(rtt));
-        let work = JobWork::HeldKeys { at_least };
-        let mut program = start(bench, variant, [client_url, worker_url], work, jobs)?;
+        // The holder has its own route, so that its renewals do not count as the worker's requests.
+        let holder = server.route(rtt)?;
+        let proxy = Proxy::with_rtt(server.port(), rtt);
+        let urls = [holder.url.clone(), server.url_at(proxy.port())];
+        let mut program = start(bench, variant, urls, JobWork::HeldKeys { at_least }, jobs)?;
+        let in_each_request = if matches!(server, Server::Redis(_)) { "\n" } else { "\0" };
         // Each waiting job polls at least once in this time.
-        let requests = rate(bench.size(15, 1), || Ok(server.requests(&proxy)))?;
+        let requests = rate(bench.size(15, 1), || Ok(proxy.requests_with(in_each_request) as u64))?;
         program.go()?;
         let [free, last] = program.outcome::<[Duration; 2]>()?.map(|time| time.as_secs_f64());
         Ok(Measured::of(&[(FREE, free), ("requests", requests), (LAST, last)]))

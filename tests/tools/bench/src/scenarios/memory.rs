@@ -20,7 +20,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
             continue;
         }
         let (server, program) = (
-            Server::start(None),
+            Server::redis(),
             std::env::current_exe()?.with_file_name("lock-bench-memory"),
         );
         bench.rounds(&mut scenario, 1, &["ours"], |_| {

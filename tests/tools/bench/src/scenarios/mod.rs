@@ -15,7 +15,7 @@ use crate::bench::Bench;
 
 pub(crate) fn redis(bench: &Bench) -> Result<()> {
     calls::redis(bench)?;
-    nearby::run(bench)?;
+    nearby::redis(bench)?;
     busy::redis(bench)?;
     jobs::redis(bench)?;
     fleet::redis(bench)?;
@@ -25,6 +25,7 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
 pub(crate) fn postgres(bench: &Bench) -> Result<()> {
     let major = PostgresServer::start().sql("SHOW server_version_num").parse::<u32>()? / 10_000;
     calls::postgres(bench, major)?;
+    nearby::postgres(bench, major)?;
     payment::run(bench, major)?;
     busy::postgres(bench, major)?;
     jobs::postgres(bench, major)?;

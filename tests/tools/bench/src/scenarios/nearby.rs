@@ -1,6 +1,7 @@
-//! Scenarios `nearby-*`: what a call costs the client and a Redis server on loopback, beside rslock
-//! and a hand-written lock or semaphore.
+//! Scenarios `nearby-*` and `postgres-nearby-*`: what a call costs the client and a server in its
+//! region. On Redis, beside rslock and a hand-written lock or semaphore.
 
+use std::cell::LazyCell;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -10,7 +11,7 @@ use lock_tests::{ClusterGroup, SentinelGroup};
 use crate::bench::{Bench, Measured, float};
 use crate::calls::{self, BASELINE, BY_HAND, Call, Plan, RSLOCK};
 use crate::report::{Failures, Scenario};
-use crate::server::Server;
+use crate::server::{Server, cpu_seconds};
 
 const OURS: &str = "ours";
 const LOCKS: &[&str] = &[BY_HAND, RSLOCK];
@@ -18,14 +19,18 @@ const LOCKS: &[&str] = &[BY_HAND, RSLOCK];
 const SEMAPHORES: &[&str] = &[BY_HAND];
 
 /// The name, the function, the number of tasks, and the peers.
-const CASES: [(&str, Call, u32, &[&str]); 13] = [
+type Case = (&'static str, Call, u32, &'static [&'static str]);
+
+const ON_BOTH: [Case; 6] = [
     ("retry-64", Call::Retry, 64, LOCKS),
     ("retry-8", Call::Retry, 8, LOCKS),
     ("retry-1", Call::Retry, 1, LOCKS),
     ("fail-64", Call::OwnKey, 64, LOCKS),
     ("fail-8", Call::OwnKey, 8, LOCKS),
     ("fail-1", Call::OwnKey, 1, LOCKS),
-    ("thousand", Call::Retry, 1_000, LOCKS),
+];
+const ON_REDIS: [Case; 7] = [
+    ("retry-512", Call::Retry, 512, LOCKS),
     ("once", Call::Once, 64, LOCKS),
     ("cached", Call::Cached, 64, LOCKS),
     ("shared-own-keys", Call::Shared, 64, SEMAPHORES),
@@ -34,24 +39,31 @@ const CASES: [(&str, Call, u32, &[&str]); 13] = [
     ("permits-one-key", Call::PermitsOfOneKey, 64, SEMAPHORES),
 ];
 
-pub(crate) fn run(bench: &Bench) -> Result<()> {
-    for (name, call, tasks, peers) in CASES {
-        let scenario = new_scenario(bench, name, &format!("{tasks} tasks"), peers);
-        let mut scenario = scenario.figures(&[("calls", "/s"), ("server", "µs")]);
-        if bench.wants(&scenario.name) {
-            let run = |variant| rate_and_server_time(bench, variant, call, tasks);
-            bench.rounds(&mut scenario, bench.size(7, 2), &variants(bench, peers), run);
-            bench.finish(scenario)?;
-        }
+pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
+    let servers = [(); 2].map(|()| LazyCell::new(Server::postgres));
+    for (name, call, tasks, _) in ON_BOTH {
+        let name = format!("postgres-nearby-{name}-{major}");
+        compare(bench, &name, tasks, &[], |variant, rtt| {
+            rate_and_server_time(bench, variant, &servers[usize::from(variant == OURS)], rtt, call, tasks)
+        })?;
+    }
+    Ok(())
+}
+
+pub(crate) fn redis(bench: &Bench) -> Result<()> {
+    for (name, call, tasks, peers) in ON_BOTH.into_iter().chain(ON_REDIS) {
+        compare(bench, &format!("nearby-{name}"), tasks, peers, |variant, rtt| {
+            rate_and_server_time(bench, variant, &Server::redis(), rtt, call, tasks)
+        })?;
     }
     topology(bench, "sentinel", SentinelGroup::start, SentinelGroup::url)?;
     topology(bench, "cluster", ClusterGroup::start, ClusterGroup::url)?;
     topology(bench, "replica", || Replication::start(1), |pair| pair.master.url())?;
-    let scenario = new_scenario(bench, "instructions", "64 tasks with `\"retry\"`", LOCKS);
+    let scenario = new_scenario(bench, "nearby-instructions", "64 tasks with `\"retry\"`", LOCKS);
     let mut scenario = scenario.figures(&[("instructions", "")]);
     if bench.wants(&scenario.name) {
         bench.rounds(&mut scenario, 1, &variants(bench, LOCKS), |variant| {
-            let server = Server::start(bench.rtt());
+            let server = Server::redis();
             let plan = plan(server.url(), Call::Retry, 64, Duration::from_secs(bench.size(10, 4)));
             let instructions = calls::instructions(&calls::program(bench, variant)?, &plan)?;
             Ok(Measured::of(&[("instructions", instructions)]))
@@ -61,15 +73,35 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     Ok(())
 }
 
-/// The peers run on none of these, or wait for no replica.
+fn compare(
+    bench: &Bench,
+    name: &str,
+    tasks: u32,
+    peers: &[&'static str],
+    run: impl Fn(&str, Duration) -> Result<Measured>,
+) -> Result<()> {
+    if !bench.wants(name) {
+        return Ok(());
+    }
+    for rtt in bench.distances() {
+        let scenario = new_scenario(bench, name, &format!("{tasks} tasks at {rtt:?}"), peers);
+        let mut scenario = scenario.figures(&[("calls", "/s"), ("server", "µs")]);
+        let variants = variants(bench, peers);
+        bench.rounds(&mut scenario, bench.size(5, 2), &variants, |variant| run(variant, rtt));
+        bench.finish(scenario)?;
+    }
+    Ok(())
+}
+
+/// On loopback, because the servers name their own addresses. The peers run on none of these, or wait for no replica.
 fn topology<G>(bench: &Bench, name: &str, start: impl Fn() -> G, url: impl Fn(&G) -> String) -> Result<()> {
-    let scenario = new_scenario(bench, name, "64 tasks with `\"retry\"`", &[]);
+    let scenario = new_scenario(bench, &format!("nearby-{name}"), "64 tasks with `\"retry\"`", &[]);
     let mut scenario = scenario.figures(&[("calls", "/s")]);
     if !bench.wants(&scenario.name) {
         return Ok(());
     }
     let servers = start();
-    bench.rounds(&mut scenario, bench.size(7, 2), &variants(bench, &[]), |variant| {
+    bench.rounds(&mut scenario, bench.size(3, 2), &variants(bench, &[]), |variant| {
         let plan = plan(url(&servers), Call::Retry, 64, bench.window());
         let measurement = calls::measure(&calls::program(bench, variant)?, &[plan])?;
         Ok(Measured {
@@ -81,7 +113,7 @@ fn topology<G>(bench: &Bench, name: &str, start: impl Fn() -> G, url: impl Fn(&G
 }
 
 fn new_scenario(bench: &Bench, name: &str, description: &str, peers: &[&'static str]) -> Scenario {
-    let scenario = Scenario::new(&format!("nearby-{name}"), description);
+    let scenario = Scenario::new(name, description);
     let scenario = peers.iter().fold(scenario, |scenario, peer| scenario.base(peer));
     match bench.baseline() {
         Some(_) => scenario.base(BASELINE),
@@ -98,13 +130,25 @@ fn variants(bench: &Bench, peers: &[&'static str]) -> Vec<&'static str> {
     variants
 }
 
-fn rate_and_server_time(bench: &Bench, variant: &str, call: Call, tasks: u32) -> Result<Measured> {
-    let server = Server::start(bench.rtt());
-    let plan = plan(server.url(), call, tasks, bench.window());
+fn rate_and_server_time(
+    bench: &Bench,
+    variant: &str,
+    server: &Server,
+    rtt: Duration,
+    call: Call,
+    tasks: u32,
+) -> Result<Measured> {
+    let route = server.route(rtt)?;
+    let plan = plan(route.url.clone(), call, tasks, bench.window());
     let workers = calls::warm_up(&calls::program(bench, variant)?, &[plan])?;
-    let before = server.cpu_seconds()?;
+    // PostgreSQL's sessions end with the workers, and take their CPU time along.
+    let cpu = || match server {
+        Server::Redis(redis) => cpu_seconds(redis),
+        Server::Postgres(_) => Ok(f64::NAN),
+    };
+    let before = cpu()?;
     let measurement = calls::finish(workers)?;
-    let micros = (server.cpu_seconds()? - before) * 1e6 / float(measurement.completed);
+    let micros = (cpu()? - before) * 1e6 / float(measurement.completed);
     Ok(Measured {
         failures: Failures::new(measurement.failed, measurement.error.clone()),
         ..Measured::of(&[("calls", measurement.throughput()), ("server", micros)])

@@ -8,11 +8,11 @@ use anyhow::{Result, ensure};
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
-use lock_tests::Proxy;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgConnection, PgPool, query, query_scalar};
 
 use crate::bench::{Bench, LIMIT, Measured};
+use crate::delay::Delay;
 use crate::report::Scenario;
 
 const RTT: Duration = Duration::from_millis(20);
@@ -37,7 +37,8 @@ pub(super) fn run(bench: &Bench, major: u32) -> Result<()> {
     server.set("fsync", "on");
     server.sql(TABLES);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (proxy, last_id) = (Proxy::with_rtt(server.port(), RTT), Cell::new(0));
+    let proxy = Delay::start(server.port(), RTT)?;
+    let last_id = Cell::new(0);
     // sqlx returns connections to the pool in the background. With three, no payment waits for that.
     let options = PgPoolOptions::new().min_connections(3).max_connections(3);
     let pool = runtime.block_on(options.test_before_acquire(false).connect(&server.url_at(proxy.port())))?;

@@ -27,7 +27,7 @@ pub(crate) async fn run(plan: &JobPlan) -> Result<Vec<Duration>> {
         JobWork::OneKey { workers } => one_key(plan, &client, workers).await,
         JobWork::Latency => latency(plan, &client).await,
         JobWork::Throughput => throughput(plan, &client).await,
-        JobWork::Batch { call } => batch(plan, &client, call).await,
+        JobWork::Batch { call, concurrency } => batch(plan, &client, call, concurrency).await,
         JobWork::Idle => idle(plan, &client).await,
         JobWork::HeldKeys { at_least } => held_keys(plan, &client, at_least).await,
     }
@@ -88,7 +88,12 @@ async fn coalescing_job(key: u32) -> Result<(), LockError> {
     Ok(())
 }
 
-async fn batch(plan: &JobPlan, client: &LockManager, call: BatchCall) -> Result<Vec<Duration>> {
+async fn batch(
+    plan: &JobPlan,
+    client: &LockManager,
+    call: BatchCall,
+    concurrency: Option<usize>,
+) -> Result<Vec<Duration>> {
     enqueue(client, 0..WARM_UP_JOBS).await?;
     let locks = LockManager::connect(&plan.worker_url).await?;
     let queue = client.queue();
@@ -112,26 +117,13 @@ async fn batch(plan: &JobPlan, client: &LockManager, call: BatchCall) -> Result<
     let storing = began.elapsed();
     spawn_blocking(wait_for_driver).await??;
     let began = Instant::now();
-    if let BatchCall::Single(_) | BatchCall::All = call {
+    if let Some(concurrency) = concurrency {
         let last = nth_run(WARM_UP_JOBS + plan.jobs);
-        locks.worker().concurrency(128).run_until(last).await?;
+        locks.worker().concurrency(concurrency).run_until(last).await?;
     }
     let running = began.elapsed();
     spawn_blocking(wait_for_driver).await??;
     Ok(vec![storing, running])
-}
-
-/// Lets this file compile against a baseline that lacks the method. An inherent method wins.
-#[allow(dead_code, reason = "only such a baseline uses it")]
-trait OlderApi {
-    fn enqueue_all<I>(&self, calls: I) -> lock_runtime::jobs::Enqueue<'static>;
-}
-
-impl OlderApi for lock_runtime::jobs::Queue {
-    /// Fails, because this is no call of a function with `"queue"`.
-    fn enqueue_all<I>(&self, _: I) -> lock_runtime::jobs::Enqueue<'static> {
-        self.enqueue(async { Ok::<_, LockError>(()) })
-    }
 }
 
 async fn idle(plan: &JobPlan, client: &LockManager) -> Result<Vec<Duration>> {

@@ -7,11 +7,12 @@ mod fleet;
 mod jobs;
 mod protocol;
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_runtime::{LockError, LockManager, LockRequest, distributed_lock};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -23,6 +24,7 @@ const JOB_KEYS: u64 = 300;
 const JOBS_PER_KEY: u64 = 40;
 const WORKER_WARM_UP: Duration = Duration::from_millis(500);
 
+static LOCKS: OnceLock<LockManager> = OnceLock::new();
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 static JOBS_RUN: AtomicU64 = AtomicU64::new(0);
 
@@ -71,6 +73,20 @@ async fn once(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 
+#[distributed_lock(key = "once:<id>", ttl = "10s", once = "1m")]
+async fn large_once(id: u64) -> Result<String, LockError> {
+    Ok("x".repeat(100_000))
+}
+
+#[distributed_lock(key = "<key>", ttl = "10s", on_conflict = "retry")]
+async fn long_key(key: &str) -> Result<(), LockError> {
+    Ok(())
+}
+
+fn request(id: u64) -> LockRequest {
+    LOCKS.wait().lock(format!("own:{id}")).wait(Duration::from_secs(10))
+}
+
 #[distributed_lock(key = "job:<id>", on_conflict = "queue")]
 async fn job(id: u64) -> Result<(), LockError> {
     JOBS_RUN.fetch_add(1, Ordering::Relaxed);
@@ -100,6 +116,7 @@ async fn run() -> Result<()> {
         .connect()
         .await?;
     locks.install()?;
+    LOCKS.get_or_init(|| locks.clone());
     match plan.call {
         Call::Job => enqueue(&locks).await?,
         Call::Overload(_) => drop(repeat(Call::Busy(Mode::Exclusive), 4, WARM_UP).await),
@@ -122,6 +139,10 @@ async fn make_call(call: Call, id: u64) -> Result<(), LockError> {
     match call {
         Call::OwnKey => own_key(id).await,
         Call::Retry => retry(id).await,
+        Call::Run => request(id).run(async {}).await,
+        Call::Guard => request(id).acquire().await?.release().await,
+        Call::LongKey => long_key(&format!("{id:0>1000}")).await,
+        Call::LargeOnce => large_once(NEXT_ID.fetch_add(1, Ordering::Relaxed)).await.map(drop),
         Call::OneKey => one_key().await,
         Call::Permits => permits(id).await,
         Call::PermitsOfOneKey => permits(0).await,

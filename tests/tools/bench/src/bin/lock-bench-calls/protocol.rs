@@ -24,6 +24,14 @@ pub(crate) enum Call {
     OwnKey,
     /// As `OwnKey`, with `on_conflict = "retry"`.
     Retry,
+    /// As `Retry`, through `run`.
+    Run,
+    /// As `Retry`, with a guard.
+    Guard,
+    /// As `Retry`, with a key of 1,000 bytes.
+    LongKey,
+    /// As `Once`, with a result of 100 kB.
+    LargeOnce,
     /// All callers want one key.
     OneKey,
     /// Each caller takes one of the 100 permits of its own key.
@@ -114,7 +122,7 @@ pub(crate) struct JobPlan {
     pub(crate) jobs: u32,
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum JobWork {
     /// Measures the mean time between two jobs of one key.
     OneKey { workers: u32 },
@@ -123,8 +131,11 @@ pub(crate) enum JobWork {
     /// Enqueues jobs for many keys, and then runs them all. Measures the mean time for a job in each of the two steps.
     Throughput,
     /// Stores jobs, four for each key, and then runs them. Is ready before, between and after these
-    /// steps. Measures the time of each.
-    Batch { call: BatchCall },
+    /// steps. Measures the time of each. Without a `concurrency`, no worker runs.
+    Batch {
+        call: BatchCall,
+        concurrency: Option<usize>,
+    },
     /// Is ready when the worker has run all jobs and is idle.
     Idle,
     /// Holds the key of each job, and measures how long a job for a free key waits. Is ready when that job has run
@@ -132,7 +143,7 @@ pub(crate) enum JobWork {
     HeldKeys { at_least: Duration },
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum BatchCall {
     /// `enqueue`, for this many jobs at a time.
     Single(usize),

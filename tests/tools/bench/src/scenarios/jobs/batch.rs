@@ -1,6 +1,6 @@
-//! Scenarios `jobs-batch-*`: what `enqueue_all` saves, and what a single `enqueue` costs.
+//! Scenarios `jobs-cost-*`: what it costs the server to store a job, and to run it. And
+//! `jobs-tied-*`: what `enqueue_all` saves in a transaction.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -9,107 +9,79 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::Proxy;
 use sqlx::PgPool;
 
-use super::{OURS, Server, cpu_time, new_postgres, start};
+use super::{OURS, start};
 use crate::bench::{Bench, Measured, float};
 use crate::calls::{BASELINE, BatchCall, JobWork};
 use crate::report::Scenario;
-use crate::server::cpu_seconds;
+use crate::server::{Server, new_postgres};
 
 const ALL: &str = "enqueue_all";
 const SINGLE: &str = "enqueue";
-const COALESCING: &str = "enqueue_all with coalesce";
-const DELAYED: &str = "enqueue_all with a delay";
 
-const STORE: &str = "server CPU to store a job";
-const STORE_AND_RUN: &str = "server CPU to store and run a job";
+/// The name, how the jobs are stored, the concurrency of their worker, and their number.
+const CASES: [(&str, BatchCall, Option<usize>, u32); 5] = [
+    ("256-128", BatchCall::Single(256), Some(128), 10_000),
+    ("all-16", BatchCall::All, Some(16), 10_000),
+    ("1-1", BatchCall::Single(1), Some(1), 1_000),
+    ("coalesce", BatchCall::AllCoalescing, None, 10_000),
+    ("delay", BatchCall::AllDelayed, None, 10_000),
+];
 
 pub(super) fn run(bench: &Bench, backend: &str, new_server: fn() -> Server) -> Result<()> {
-    let jobs = bench.size(10_000, 400);
-    let description = format!("{jobs} jobs on {} keys; single enqueues go 256 at a time", jobs / 4);
-    let scenario = Scenario::new(&format!("jobs-batch-many-{backend}"), &description);
-    let tables = [
-        (STORE, "µs"),
-        (STORE_AND_RUN, "µs"),
-        ("jobs stored", "/s"),
-        ("jobs run", "/s"),
-    ];
-    compare(bench, scenario, &[ALL, COALESCING, DELAYED], &tables, |variant| {
-        measure(bench, &new_server(), variant, 256, jobs)
-    })?;
-    let scenario = Scenario::new(&format!("jobs-batch-one-{backend}"), "one enqueue at a time");
-    compare(bench, scenario, &[], &tables[..1], |variant| {
-        measure(bench, &new_server(), variant, 1, jobs / 5)
-    })
+    for (name, call, concurrency, jobs) in CASES {
+        let jobs = bench.size(jobs, 400);
+        let work = JobWork::Batch { call, concurrency };
+        for rtt in bench.distances() {
+            let description = format!("{jobs} jobs on {} keys at {rtt:?}, {work:?}", jobs / 4);
+            let mut scenario = Scenario::new(&format!("jobs-cost-{backend}-{name}"), &description);
+            if !bench.wants(&scenario.name) {
+                continue;
+            }
+            scenario = scenario.figures(&[("CPU to store", "µs"), ("stored", "/s")]);
+            if concurrency.is_some() {
+                scenario = scenario.figures(&[("CPU to run", "µs"), ("run", "/s")]);
+            }
+            let mut variants = vec![OURS];
+            if let Some(revision) = bench.baseline() {
+                scenario = scenario.base(BASELINE).note(format!("The baseline is {revision}."));
+                variants.push(BASELINE);
+            }
+            bench.rounds(&mut scenario, bench.size(3, 1), &variants, |variant| {
+                measure(bench, &new_server(), rtt, variant, work, jobs)
+            });
+            bench.finish(scenario)?;
+        }
+    }
+    Ok(())
 }
 
-/// Compares `variants` with single enqueues, which are those of the baseline if there is one.
-fn compare(
-    bench: &Bench,
-    mut scenario: Scenario,
-    variants: &[&'static str],
-    tables: &[(&'static str, &'static str)],
-    run: impl FnMut(&'static str) -> Result<Measured>,
-) -> Result<()> {
-    if !bench.wants(&scenario.name) {
-        return Ok(());
-    }
-    let mut variants = [variants, &[SINGLE]].concat();
-    scenario = scenario.base(SINGLE);
-    if let Some(revision) = bench.baseline() {
-        scenario = scenario.base(BASELINE).note(format!("The baseline is {revision}."));
-        variants.push(BASELINE);
-    }
-    bench.rounds(&mut scenario, bench.size(3, 1), &variants, run);
-    tables
-        .iter()
-        .try_for_each(|figure| bench.finish(scenario.clone().figures(&[*figure])))
-}
-
-fn measure(bench: &Bench, server: &Server, variant: &str, at_once: usize, jobs: u32) -> Result<Measured> {
-    let (revision, call) = match variant {
-        ALL => (OURS, BatchCall::All),
-        COALESCING => (OURS, BatchCall::AllCoalescing),
-        DELAYED => (OURS, BatchCall::AllDelayed),
-        SINGLE => (OURS, BatchCall::Single(at_once)),
-        _ => (BASELINE, BatchCall::Single(at_once)),
+fn measure(bench: &Bench, server: &Server, rtt: Duration, variant: &str, work: JobWork, jobs: u32) -> Result<Measured> {
+    let route = server.route(rtt)?;
+    let mut program = start(bench, variant, [route.url.clone(), route.url.clone()], work, jobs)?;
+    let mut cpu = server.cpu_clock();
+    let mut cpu_of_next_step = || {
+        let before = cpu()?;
+        program.go()?;
+        program.ready()?;
+        anyhow::Ok((cpu()? - before) * 1e6 / f64::from(jobs))
     };
-    let mut program = start(
-        bench,
-        revision,
-        [server.url(), server.url()],
-        JobWork::Batch { call },
-        jobs,
-    )?;
-    let mut sessions = HashMap::new();
-    let mut cpu_for_each_job = || {
-        let micros = match server {
-            Server::Redis(server) => cpu_seconds(server)? * 1e6,
-            Server::Postgres(server) => float(cpu_time(server, &mut sessions)?) / 1e3,
-        };
-        anyhow::Ok(micros / f64::from(jobs))
-    };
-    let before = cpu_for_each_job()?;
+    let to_store = cpu_of_next_step()?;
+    let to_run = cpu_of_next_step()?;
     program.go()?;
-    program.ready()?;
-    let stored = cpu_for_each_job()? - before;
-    program.go()?;
-    program.ready()?;
-    let run = cpu_for_each_job()? - before;
-    program.go()?;
-    let [storing, running] = program
-        .outcome::<[Duration; 2]>()?
-        .map(|time| f64::from(jobs) / time.as_secs_f64());
-    let mut figures = vec![(STORE, stored), ("jobs stored", storing)];
-    if let BatchCall::Single(_) | BatchCall::All = call {
-        figures.extend([(STORE_AND_RUN, run), ("jobs run", running)]);
-    }
-    Ok(Measured::of(&figures))
+    let times = program.outcome::<[Duration; 2]>()?;
+    let [stored, run] = times.map(|time| f64::from(jobs) / time.as_secs_f64());
+    Ok(Measured::of(&[
+        ("CPU to store", to_store),
+        ("CPU to run", to_run),
+        ("stored", stored),
+        ("run", run),
+    ]))
 }
 
 pub(super) fn in_transaction(bench: &Bench, backend: &str) -> Result<()> {
     let jobs = bench.size(10_000, 400);
     let description = format!("{jobs} jobs in a tied transaction");
-    let mut scenario = Scenario::new(&format!("jobs-batch-tied-{backend}"), &description).base(SINGLE);
+    let mut scenario = Scenario::new(&format!("jobs-tied-{backend}"), &description).base(SINGLE);
     if !bench.wants(&scenario.name) {
         return Ok(());
     }

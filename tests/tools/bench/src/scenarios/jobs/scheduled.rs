@@ -34,9 +34,9 @@ pub(super) fn run(bench: &Bench, backend: &str, new_server: fn() -> Server) -> R
     };
     bench.rounds(&mut scenario, bench.size(7, 2), &[WITHOUT, WITH], |variant| {
         let server = if variant == WITH { &full } else { &empty };
-        let (_proxy, url) = bench.rtt().map(|rtt| server.proxy(rtt)).unzip();
-        let url = url.unwrap_or_else(|| server.url());
-        let mut program = start(bench, OURS, [url.clone(), url], JobWork::Throughput, jobs)?;
+        let route = server.route(bench.rtt().unwrap_or_default())?;
+        let urls = [route.url.clone(), route.url.clone()];
+        let mut program = start(bench, OURS, urls, JobWork::Throughput, jobs)?;
         program.go()?;
         let [enqueued, run] = program.outcome::<[Duration; 2]>()?.map(|time| 1.0 / time.as_secs_f64());
         Ok(Measured::of(&[("jobs run", run), ("jobs enqueued", enqueued)]))
