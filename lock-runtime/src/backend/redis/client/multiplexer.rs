@@ -30,6 +30,7 @@ use crate::backend::written::Written;
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::fork::Process;
 use crate::background::runtime::boxed;
+use crate::health::queueing::Company;
 use crate::sync::{AtomicBool, Mutex};
 
 /// With this many operations in flight, further ones are left to tasks, which wait for room.
@@ -100,6 +101,7 @@ struct PendingBatch {
     replies: PendingReplies,
     sent: BootInstant,
     is_blocking: bool,
+    company: Company,
 }
 
 impl Multiplexer {
@@ -308,9 +310,8 @@ impl Shared {
             Ok(queue) if queue.pacer.in_flight() < MAX_POSTED => queue,
             _ => return Err(posted),
         };
-        let now = posted.posted_at();
         self.push(queue, operation, Recipient::Posted(Some(posted)), written);
-        let write = queue.pacer.post(now);
+        let write = queue.pacer.post();
         let was_watched = std::mem::replace(&mut queue.is_watched, true);
         drop(guard);
         if !was_watched {
@@ -319,8 +320,8 @@ impl Shared {
         Ok(write)
     }
 
-    fn is_busy(&self, now: BootInstant) -> bool {
-        self.queue.lock().as_ref().is_ok_and(|queue| queue.pacer.is_busy(now))
+    fn is_busy(&self) -> bool {
+        self.queue.lock().as_ref().is_ok_and(|queue| queue.pacer.is_busy())
     }
 
     /// Leaves the overdue posts to tasks, and writes those that wait for a reply in vain. Returns
@@ -360,6 +361,7 @@ impl Shared {
                 replies,
                 sent: self.clock.now(),
                 is_blocking: false,
+                company: Company::of(queue.recipients.len()),
             });
         }
     }
@@ -465,7 +467,7 @@ impl Driver {
             .await;
             // Let the other tasks of this thread add their requests to the batch, unless it has
             // waited for that already.
-            if !shared.is_busy(shared.clock.now()) {
+            if !shared.is_busy() {
                 tokio::task::yield_now().await;
             }
             is_closing = shared.is_closing.load(Ordering::Acquire);
@@ -515,7 +517,9 @@ impl Driver {
             return;
         };
         let latency = now.since(oldest.sent);
-        queue.pacer.record_reply(oldest.replies.operations, latency);
+        queue
+            .pacer
+            .record_reply(oldest.replies.operations, latency, oldest.company);
         recipients.extend(queue.recipients.drain(..oldest.replies.operations));
         queue.blocking -= usize::from(oldest.is_blocking);
         if queue.pacer.has_unwritten() {

@@ -1,5 +1,5 @@
-//! [`Session`]: the statements in flight on one connection. When latency is high and there is no
-//! pooler, they are pipelined. [`super::state`] has a diagram of its states.
+//! [`Session`]: the statements in flight on one connection. Unless there is a pooler, they may
+//! be pipelined. [`super::state`] has a diagram of its states.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,6 +23,7 @@ use crate::backend::postgres::client::statements::Batch;
 use crate::backend::transfer::{DOWNLOAD_STEP, is_large, transfer_time};
 use crate::backend::{Applied, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
 use crate::health::latency::Latency;
+use crate::health::queueing::Company;
 
 /// A statement gets at least this long to reply, even if its requests have a shorter timeout. It is
 /// longer than the statement's `lock_timeout`.
@@ -72,6 +73,7 @@ pub(super) struct Statement {
     timeout: Duration,
     /// The size of the requests.
     bytes: usize,
+    company: Company,
 }
 
 pub(super) enum Event {
@@ -260,7 +262,9 @@ impl Session {
         self.cancelling = None;
         self.replies
             .push_back(Box::pin(async move { connection.run(batch).await }));
+        let company = Company::of(self.running.len() + requests.len());
         self.running.push_back(Statement {
+            company,
             sender,
             kind,
             sent: Instant::now(),
@@ -281,6 +285,7 @@ impl Session {
             if !statement.kind.can_pass_job_queue() {
                 self.is_blocked = reply.is_err();
             }
+            self.pacer.record_reply(statement.sent.elapsed(), statement.company);
             self.record_reply(statement.sent, reply.is_ok() && is_large(statement.bytes));
             // After a lock timeout, pipelined statements would wait for the lock one by one.
             if reply.is_err() || self.is_blocked {
@@ -307,7 +312,6 @@ impl Session {
             self.slowest.record(latency);
             self.slowest_at = self.last_reply;
         }
-        self.pacer.record_reply(latency, self.connection.round_trip);
     }
 
     /// Fails the requests in flight whose kind `which` selects. The server may still run them.
