@@ -69,6 +69,10 @@ pub(crate) const WORKER_STOPPED: &str =
 /// The record also stops a late retry of `enqueue` from adding the job again.
 pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
 
+/// How long a request waits for others to share its cost, unless a reply comes first. The timer may
+/// take as long again. The limit keeps a far server from costing a round trip more.
+pub(crate) const GATHERING: Duration = Duration::from_millis(1);
+
 /// A large reply to a poll has this many bytes of payloads, and at most one more job.
 const LARGE_REPLY_BYTES: usize = 256 * 1024;
 

@@ -20,7 +20,7 @@ use super::job_lease::JobLeases;
 use super::poll_request::{PollReply, lease_jobs};
 use super::slots::{Reserved, Slots};
 use super::telemetry;
-use crate::backend::jobs::{LeaseJobsRequest, MAX_UNSUPPORTED_TIME, PollDuty, ReplySize, UnsupportedJob};
+use crate::backend::jobs::{GATHERING, LeaseJobsRequest, MAX_UNSUPPORTED_TIME, PollDuty, ReplySize, UnsupportedJob};
 use crate::backend::{Away, BackendResult, BoxFuture, Coverage, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::random::random_id;
@@ -267,7 +267,14 @@ impl<'a> Poller<'a> {
             && self.supported.is_empty()
             && self.in_flight.len() < MAX_POLLS_IN_FLIGHT
             && room >= self.concurrency.div_ceil(MAX_POLLS_IN_FLIGHT).min(JOBS_PER_POLL);
-        if may_overlap { self.next } else { None }
+        if !may_overlap {
+            return None;
+        }
+        // Most of a poll's cost does not depend on its jobs, so a few free slots wait for more.
+        if room < self.concurrency.div_ceil(2).min(JOBS_PER_POLL) {
+            return self.next.map(|next| next.max(self.last_sent + GATHERING));
+        }
+        self.next
     }
 
     /// Plans a poll for `at`, unless one is planned earlier.

@@ -1,5 +1,5 @@
--- Ends a poll if a key of the queue was evicted or deleted, because it could then run a group's
--- jobs out of order. The keys' sizes depend on each other, so that shows without a scan.
+-- Finds out whether a key of the queue was evicted or deleted. A poll could then run a group's jobs
+-- out of order. The keys' sizes depend on each other, so that shows without a scan.
 
 -- Returns the key's size, or false if the permission is missing or the key has another type.
 local function size(command, key)
@@ -28,9 +28,5 @@ local function is_damaged()
     or groups ~= heads + running + unsupported
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
     or scheduled ~= (size('ZCARD', SCHEDULED_GROUPS) or scheduled)
-end
-
-if is_damaged() then
-  return {ok = 'DAMAGED'}
 end
 

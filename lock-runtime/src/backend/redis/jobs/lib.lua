@@ -1,6 +1,6 @@
--- The prelude of the job scripts, after overdue.lua: keys and common functions. Jobs that need the
--- same lock form a group. A job is unsupported if a worker lacks its function or cannot deserialize
--- its arguments.
+-- The prelude of the job scripts, after overdue.lua and changes.lua: keys and common functions.
+-- Jobs that need the same lock form a group. A job is unsupported if a worker lacks its function or
+-- cannot deserialize its arguments.
 --
 -- KEYS, all in one slot:
 -- - `jobs` (hash): id -> JSON record with these fields:
@@ -73,40 +73,51 @@ local PLACES = 2048
 -- Runs a command, and returns its error reply, if any. Use this for a script's first write, so that
 -- the script can return the error with its code. Before Redis 7.0, an error raised by redis.call
 -- loses its code.
-local function refused(...)
-  local reply = redis.pcall(...)
-  return type(reply) == 'table' and reply.err and reply
+local function refused(command, key, ...)
+  save(key)
+  local reply = redis.pcall(command, key, ...)
+  return is_error(reply) and reply
 end
 
 -- Makes a no-op write, and returns its error, if any. Redis stops checking its memory limit after a
 -- script's first write, so the rest of the script can write even on a full server.
+local has_begun = false
 local function begin()
-  return refused('HDEL', LEASES, '')
+  local refusal = not has_begun and refused('HDEL', LEASES, '')
+  has_begun = not refusal
+  return refusal
 end
 
 local function read(id)
-  local text = redis.call('HGET', JOBS, id)
+  local text = get(JOBS, id)
   return text and cjson.decode(text)
 end
 
 local function write(id, record)
-  redis.call('HSET', JOBS, id, cjson.encode(record))
+  put(JOBS, id, cjson.encode(record))
 end
 
 -- Wakes all workers. If the Redis user lacks permission for the channel, the workers poll instead.
+-- They poll only after this script, so once is enough.
+local has_notified = false
 local function notify()
-  redis.pcall('PUBLISH', CHANNEL, '')
+  if not has_notified then
+    redis.pcall('PUBLISH', CHANNEL, '')
+    has_notified = true
+  end
 end
 
 -- Wakes the worker that has been idle longest and still listens. Returns false if there is none. In
 -- a cluster, PUBLISH counts only this node's subscribers, so more workers may be woken.
+local may_have_idle = true
 local function wake_worker()
   while true do
-    local worker = redis.call('ZRANGE', IDLE, 0, 0)[1]
+    local worker = may_have_idle and call('ZRANGE', IDLE, '0', '0')[1]
     if not worker then
+      may_have_idle = false
       return false
     end
-    redis.call('ZREM', IDLE, worker)
+    put(IDLE, worker, false)
     if (tonumber(redis.pcall('PUBLISH', CHANNEL .. ':' .. worker, '')) or 0) > 0 then
       return true
     end
@@ -135,41 +146,41 @@ end
 -- Removes a job from its group. Returns the id of the job that followed it, if any.
 local function unlink(id, record, is_first)
   local previous = not is_first and record.previous
-  local after = redis.call('HGET', NEXTS, id)
+  local after = get(NEXTS, id)
   if after then
-    redis.call('HDEL', NEXTS, id)
+    put(NEXTS, id, false)
   end
   if previous and after then
-    redis.call('HSET', NEXTS, previous, after)
+    put(NEXTS, previous, after)
     local next_record = read(after)
     next_record.previous = previous
     write(after, next_record)
   elseif previous then
-    redis.call('HDEL', NEXTS, previous)
-    redis.call('HSET', GROUPS, record.group, previous)
+    put(NEXTS, previous, false)
+    put(GROUPS, record.group, previous)
   elseif not after then
-    redis.call('HDEL', GROUPS, record.group)
+    put(GROUPS, record.group, false)
   end
   return after
 end
 
 -- Returns true if `member` is in ENDED and has not expired.
 local function is_remembered(member)
-  local over = redis.call('ZSCORE', ENDED, member)
+  local over = call('ZSCORE', ENDED, member)
   return over and tonumber(over) > now
 end
 
 -- Deletes up to `count` expired entries of ENDED. Returns true if there may be more.
 local function forget_expired(count)
-  local over = redis.call('ZRANGEBYSCORE', ENDED, '-inf', now, 'LIMIT', 0, count)
+  local over = call('ZRANGEBYSCORE', ENDED, '-inf', now, 'LIMIT', 0, count)
   for _, old in ipairs(over) do
-    redis.call('ZREM', ENDED, old)
+    put(ENDED, old, false)
     local kind = string.sub(old, 1, 2)
     local name = string.sub(old, 3)
     if kind == 't:' then
-      redis.call('HDEL', LEASES, name)
+      put(LEASES, name, false)
     elseif kind == 'w:' then
-      redis.call('ZREM', WORKERS, name)
+      put(WORKERS, name, false)
     end
   end
   return #over == count
@@ -177,9 +188,13 @@ end
 
 -- Adds `member` to ENDED for `span` ms. Also deletes some expired entries, so that they do not
 -- accumulate.
+local remembered = 0
 local function remember(member, span)
-  forget_expired(16)
-  redis.call('ZADD', ENDED, now + span, member)
+  if remembered % 64 == 0 then
+    forget_expired(128)
+  end
+  remembered = remembered + 1
+  put(ENDED, member, now + span)
 end
 
 -- Returns a job's score in PENDING. The fraction lies before the due time, so that all releases
@@ -196,9 +211,9 @@ local last_places = {}
 local function next_place(due)
   if not last_places[due] then
     last_places[due] = 0
-    local rank = redis.call('ZCOUNT', PENDING, '-inf', string.format('(%.0f', due)) - 1
+    local rank = call('ZCOUNT', PENDING, '-inf', string.format('(%.0f', due)) - 1
     if rank >= 0 then
-      local score = redis.call('ZRANGE', PENDING, rank, rank, 'WITHSCORES')[2]
+      local score = call('ZRANGE', PENDING, rank, rank, 'WITHSCORES')[2]
       last_places[due] = math.max(0, (score - (due - 1)) * PLACES)
     end
   end
@@ -208,16 +223,16 @@ end
 
 local function wait(id, record, is_first)
   write(id, record)
-  redis.call('ZADD', PENDING, pending_score(record), id)
+  put(PENDING, id, pending_score(record))
   if is_first then
-    redis.call('ZADD', HEADS, record.due, id)
+    put(HEADS, id, record.due)
   end
 end
 
 -- Adds a job to the end of its group. Returns true if the group was empty.
 local function append(id, record)
-  local last = redis.call('HGET', GROUPS, record.group)
-  redis.call('HSET', GROUPS, record.group, id)
+  local last = get(GROUPS, record.group)
+  put(GROUPS, record.group, id)
   record.previous = last or nil
   record.place = next_place(record.due)
   -- Any number of jobs can be scheduled for one time. Those of a group then continue in the next
@@ -227,7 +242,7 @@ local function append(id, record)
     record.place = math.max(record.place, (pending_score(before) - (record.due - 1)) * PLACES + 1)
   end
   if last then
-    redis.call('HSET', NEXTS, last, id)
+    put(NEXTS, last, id)
   elseif record.stored < now then
     record.first_due = now
   end
@@ -235,13 +250,14 @@ local function append(id, record)
   return not last
 end
 
+-- `first_overdue` sees no collected change, so SCHEDULED_GROUPS gets each at once.
 local function schedule(record)
-  redis.call('ZADD', SCHEDULED, record.due, record.scheduled)
+  put(SCHEDULED, record.scheduled, record.due)
   redis.call('ZADD', SCHEDULED_GROUPS, group_hash(record.group), record.scheduled)
 end
 
 local function unschedule(record)
-  redis.call('ZREM', SCHEDULED, record.scheduled)
+  put(SCHEDULED, record.scheduled, false)
   redis.call('ZREM', SCHEDULED_GROUPS, record.scheduled)
   record.scheduled = nil
 end
@@ -263,8 +279,8 @@ end
 -- resends a request with this token, it therefore gets the same reply, and cannot lease a second
 -- job.
 local function end_lease(id, record, how)
-  redis.call('ZREM', RUNNING, id)
-  redis.call('HSET', LEASES, record.token, '=' .. how)
+  put(RUNNING, id, false)
+  put(LEASES, record.token, '=' .. how)
   remember('t:' .. record.token, LEASE_MEMORY)
   record.token = nil
   record.worker = nil
@@ -279,9 +295,9 @@ local function begin_lease(id, record, terms)
   record.lease = terms.lease
   record.parked = nil
   record.unsupported = nil
-  redis.call('ZREM', HEADS, id)
-  redis.call('ZREM', PENDING, id)
-  redis.call('HSET', LEASES, record.token, id)
+  put(HEADS, id, false)
+  put(PENDING, id, false)
+  put(LEASES, record.token, id)
 end
 
 -- Returns true if `token` is the lease of this running or parked job.
@@ -291,7 +307,7 @@ end
 
 local function unpark(id, record)
   if record.parked then
-    redis.call('ZREM', ENDED, 't:' .. record.parked.token)
+    put(ENDED, 't:' .. record.parked.token, false)
     begin_lease(id, record, record.parked)
   end
 end
@@ -307,18 +323,19 @@ end
 -- leasable.
 local function leave(id, record, how)
   if record.cause then
-    redis.call('ZREM', DEAD, id)
+    put(DEAD, id, false)
     return false
   end
   if record.scheduled then
     unschedule(record)
     return false
   end
-  local was_first = redis.call('ZREM', HEADS, id) == 1 or redis.call('ZREM', UNSUPPORTED, id) == 1
-  redis.call('ZREM', PENDING, id)
+  local was_first = true
   if record.token then
-    was_first = true
     end_lease(id, record, how)
+  else
+    was_first = call('ZREM', HEADS, id) == 1 or call('ZREM', UNSUPPORTED, id) == 1
+    put(PENDING, id, false)
   end
   local after = unlink(id, record, was_first)
   if not was_first or not after then
@@ -329,7 +346,7 @@ local function leave(id, record, how)
   next_record.first_due = now
   write(after, next_record)
   -- The job goes behind those of other groups, so that a long group delays none of them.
-  redis.call('ZADD', HEADS, now, after)
+  put(HEADS, after, now)
   return true
 end
 
@@ -337,8 +354,8 @@ end
 -- cancelled. Returns true if the group's next job may now be leasable.
 local function finish(id, record, kind, how)
   local has_due = leave(id, record, how)
-  redis.call('HDEL', JOBS, id)
-  redis.call('HDEL', PAYLOADS, id)
+  put(JOBS, id, false)
+  put(PAYLOADS, id, false)
   remember(kind .. id, ENDED_MEMORY)
   notify_end(id)
   return has_due
@@ -348,7 +365,7 @@ end
 local function add_dead(id, record, time)
   record.died = string.format('%.3f', time)
   write(id, record)
-  redis.call('ZADD', DEAD, record.died, id)
+  put(DEAD, id, record.died)
 end
 
 -- Moves a job to the dead letters. Returns true if the group's next job may now be leasable.

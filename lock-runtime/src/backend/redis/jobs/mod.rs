@@ -1,8 +1,11 @@
 //! The job backend on Redis.
 //!
-//! Every operation is one script, and `lib.lua` describes the keys. All keys of a namespace share a
-//! hash tag, so they are on one cluster node. All times come from the server's clock.
+//! Every operation is one call of a script, and `lib.lua` describes the keys. All keys of a
+//! namespace share a hash tag, so they are on one cluster node. All times come from the server's
+//! clock.
 
+mod groups;
+mod queue;
 mod reply;
 mod scripts;
 #[cfg(all(test, feature = "__all_tests"))]
@@ -16,46 +19,28 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
+use self::groups::Groups;
+use self::queue::Queue;
 use self::scripts::{
-    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, FIRST_OVERDUE, HAS_UNFINISHED, LEASE, LIST, PARK, RETRY, SETTLE, SIGN_OFF,
-    START, SWEEP_DEAD, WITHDRAW,
+    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, FIRST_OVERDUE, HAS_UNFINISHED, LIST, PARK, RETRY, SIGN_OFF, START,
+    SWEEP_DEAD, WITHDRAW, WORK,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::waiting::WaitingPage;
 use crate::backend::jobs::{
-    Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState,
-    LeaseJobsRequest, LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, ReplySize,
-    SettleReply, Settlement, UNSUPPORTED_ERROR, representative,
+    Cancellation, DeadJobAction, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState, LeaseJobsRequest,
+    LeasedJobs, MAX_RETRY_DELAY, MAX_STALLS, MIN_ATTEMPTS_AFTER_DEATHS, NewJob, ReplySize, SettleReply, Settlement,
+    UNSUPPORTED_ERROR, representative,
 };
 use crate::backend::redis::client::batch::command;
-use crate::backend::redis::client::script::LuaScript;
 use crate::backend::redis::master::script_call::ScriptCall;
-use crate::backend::redis::master::terms::{Requires, Stake, Terms};
+use crate::backend::redis::master::terms::Stake;
 use crate::backend::redis::topology::Topology;
-use crate::backend::{BackendError, BackendFuture, BackendResult};
+use crate::backend::{BackendFuture, BackendResult};
 use crate::background::runtime::RuntimeRef;
-use crate::key::RESERVED_PREFIX;
 
-/// The names of the scripts' `KEYS`, in the order in which `lib.lua` reads them.
-const KEYS: [&str; 15] = [
-    "jobs",
-    "payloads",
-    "groups",
-    "nexts",
-    "pending",
-    "heads",
-    "running",
-    "leases",
-    "dead",
-    "ended",
-    "unsupported",
-    "workers",
-    "scheduled",
-    "idle",
-    "scheduled_groups",
-];
 /// Caps the numbers that are passed to scripts, because Lua cannot represent larger integers
 /// exactly.
 const MAX_COUNT: u64 = 1 << 53;
@@ -68,61 +53,24 @@ const MAX_SWEPT: u32 = 200;
 const MAX_LEASED: usize = 100;
 
 pub(crate) struct RedisJobBackend {
-    servers: Arc<Topology>,
-    background: RuntimeRef,
-    keys: [String; KEYS.len()],
-    /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all
-    /// keys.
-    channel: String,
+    queue: Arc<Queue>,
+    enqueues: Groups,
+    /// The results and the polls. They keep their order, because a poll that overtook a result
+    /// would miss the next job of its key.
+    work: Groups,
 }
 
 impl RedisJobBackend {
     pub(super) fn new(servers: Arc<Topology>, background: RuntimeRef, namespace: &str) -> Self {
-        // Braces in the namespace would end the hash tag too early.
-        let tag = namespace.replace('%', "%25").replace('{', "%7B").replace('}', "%7D");
-        let channel = format!("{namespace}{RESERVED_PREFIX}{{queue:{tag}}}");
+        let queue = Arc::new(Queue::new(servers, background, namespace));
         Self {
-            servers,
-            background,
-            keys: KEYS.map(|key| format!("{channel}:{key}")),
-            channel,
+            enqueues: Groups::new(&queue, |queue| {
+                let script = queue.call(&ENQUEUE);
+                script.on(queue.for_new_jobs(Stake::Change), reply::has_stored_any)
+            }),
+            work: Groups::new(&queue, |queue| queue.call(&WORK)),
+            queue,
         }
-    }
-
-    /// Builds a call of `script` with the keys and arguments that all scripts share.
-    fn call(&self, script: &'static LuaScript) -> ScriptCall {
-        let call = script.keys(self.keys.len()).args(self.keys.iter());
-        call.arg(&self.channel).arg(millis(ENDED_JOB_MEMORY))
-    }
-
-    /// Like [`call`](Self::call), but the script waits for the replica if its reply `is_at_stake`.
-    fn change(&self, script: &'static LuaScript, is_at_stake: fn(&Value) -> bool) -> ScriptCall {
-        self.call(script).on(Terms::change(&self.channel), is_at_stake)
-    }
-
-    /// Returns the terms of a request that a server must refuse if it would lose jobs.
-    fn for_new_jobs(&self, stake: Stake) -> Terms<'_> {
-        Terms {
-            stake,
-            requires: Requires::Persistence,
-            beside: Some(&self.channel),
-        }
-    }
-
-    /// Runs a script on the node that has the keys.
-    async fn run(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<Value> {
-        let deadline = crate::backend::deadline(&self.background, timeout)?;
-        self.servers.run(&self.keys[0], call, &deadline).await
-    }
-
-    fn damage(&self) -> BackendError {
-        let reason = format!(
-            "no job can run, because some of the job queue's Redis keys were evicted or deleted; set \
-             `maxmemory-policy noeviction`, and restore a backup, or run `DEL {}`. The queue's jobs are then lost, also \
-             those that were enqueued since",
-            self.keys.join(" ")
-        );
-        BackendError::permanent(reason)
     }
 
     async fn request<T>(
@@ -132,7 +80,7 @@ impl RedisJobBackend {
         timeout: Duration,
         read: impl FnOnce(&Value) -> Option<T> + Send,
     ) -> BackendResult<T> {
-        let reply = self.run(&call, timeout).await?;
+        let reply = self.queue.run(&call, &self.queue.deadline(timeout)?).await?;
         read(&reply).ok_or_else(|| reply::unexpected(name))
     }
 }
@@ -153,13 +101,14 @@ fn lease_millis(lease: Duration) -> u64 {
 
 impl JobBackend for RedisJobBackend {
     fn channel(&self) -> &str {
-        &self.channel
+        &self.queue.channel
     }
 
     fn enqueue(&self, batch: &[NewJob], timeout: Duration) -> BackendFuture<'_, EnqueueReply> {
         let whole = representative(batch).map(|job| (job.limit.min(MAX_COUNT), job.id.to_string()));
+        let mut arguments = command(whole);
         // ElastiCache Serverless takes at most 3,999 arguments, so a job has only three.
-        let jobs = batch.iter().map(|job| {
+        for job in batch {
             let id = job.id;
             let delay = millis(job.delay);
             let attempts = job.max_attempts;
@@ -167,12 +116,13 @@ impl JobBackend for RedisJobBackend {
             let at = job.due.at_ms;
             let digest = job.digest.as_deref().unwrap_or_default();
             let fields = format!("{id} {delay} {attempts} {after} {at} {digest}");
-            (fields, &job.group, &job.payload)
-        });
-        let script = self.call(&ENQUEUE).arg(whole).args(jobs);
-        let script = script.transferring(batch.iter().map(NewJob::bytes).sum());
-        let script = script.on(self.for_new_jobs(Stake::Change), reply::is_stored);
-        Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
+            arguments.arg((fields, &job.group, &job.payload));
+        }
+        let bytes = batch.iter().map(NewJob::bytes).sum();
+        Box::pin(async move {
+            let reply = self.enqueues.run(arguments, bytes, timeout).await?;
+            reply::enqueued(&reply).ok_or_else(|| reply::unexpected("enqueue"))
+        })
     }
 
     fn check_durability(&self, timeout: Duration) -> BackendFuture<'_, ()> {
@@ -183,23 +133,24 @@ impl JobBackend for RedisJobBackend {
         Box::pin(async move {
             // Each direct call asks this, so it is refused before it first finds its lock held.
             let script = self
+                .queue
                 .call(&HAS_UNFINISHED)
-                .on(self.for_new_jobs(Stake::Reply), |_| false);
+                .on(self.queue.for_new_jobs(Stake::Reply), |_| false);
             let script = script.arg(group);
-            let deadline = crate::backend::deadline(&self.background, timeout)?;
-            let [jobs, _, groups, .., scheduled_groups] = &self.keys;
-            let last_job = match self.servers.run_unsplit(jobs, &script, &deadline).await? {
+            let deadline = self.queue.deadline(timeout)?;
+            let [jobs, _, groups, .., scheduled_groups] = &self.queue.keys;
+            let last_job = match self.queue.servers.run_unsplit(jobs, &script, &deadline).await? {
                 Some(reply) => reply,
                 // `None` means that the script did not run, because a slot migration has spread its
                 // keys over several nodes. Read one key at a time instead, so that the migration
                 // does not block annotated calls. A job moves from the first key to the second.
                 None => {
                     let overdue = FIRST_OVERDUE.keys(1).arg((scheduled_groups, group));
-                    if self.servers.run(scheduled_groups, &overdue, &deadline).await? != Value::Nil {
+                    if self.queue.servers.run(scheduled_groups, &overdue, &deadline).await? != Value::Nil {
                         return Ok(true);
                     }
                     let get = command(("HGET", groups, group));
-                    self.servers.run_command(groups, &get, &deadline).await?
+                    self.queue.servers.run_command(groups, &get, &deadline).await?
                 }
             };
             Ok(last_job != Value::Nil)
@@ -210,11 +161,12 @@ impl JobBackend for RedisJobBackend {
         let check_limit = request.check_limit.min(MAX_LISTED as usize);
         let supported = &request.supported[..request.supported.len().min(MAX_LEASED)];
         let tokens = request.tokens.iter().take(MAX_LEASED);
-        let script = match request.reply_size {
-            ReplySize::Small => self.call(&LEASE),
-            ReplySize::Large => self.call(&LEASE).large_transfer(),
+        let bytes = match request.reply_size {
+            ReplySize::Small => 0,
+            ReplySize::Large => request.max_bytes(),
         };
-        let script = script
+        let mut arguments = command("lease");
+        arguments
             .arg((lease_millis(request.lease), millis(MAX_RETRY_DELAY), &request.worker))
             .arg(MIN_ATTEMPTS_AFTER_DEATHS)
             .arg((request.worker_id.to_string(), request.last_checked.min(MAX_COUNT)))
@@ -227,66 +179,73 @@ impl JobBackend for RedisJobBackend {
                 request.reply_size == ReplySize::Small,
                 supported.len(),
             ))
-            .args(supported.iter().chain(tokens).map(Uuid::to_string));
+            .arg(Vec::from_iter(supported.iter().chain(tokens).map(Uuid::to_string)));
         Box::pin(async move {
-            let reply = self.run(&script, timeout).await?;
+            let reply = self.work.run(arguments, bytes, timeout).await?;
             if reply::is_damaged(&reply) {
-                return Err(self.damage());
+                return Err(self.queue.damage());
             }
             reply::leased_jobs(&reply).ok_or_else(|| reply::unexpected("lease"))
         })
     }
 
     fn sign_off(&self, worker_id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {
-        let script = self.call(&SIGN_OFF).arg(worker_id.to_string());
+        let script = self.queue.call(&SIGN_OFF).arg(worker_id.to_string());
         Box::pin(self.request("sign_off", script, timeout, |_| Some(())))
     }
 
     fn extend(&self, leases: &[(Uuid, Uuid)], lease: Duration, timeout: Duration) -> BackendFuture<'_, Vec<bool>> {
         let claims = leases.iter().map(|(id, token)| (id.to_string(), token.to_string()));
-        let script = self.call(&EXTEND).arg(lease_millis(lease)).args(claims).renewal();
+        let script = self.queue.call(&EXTEND).arg(lease_millis(lease)).args(claims).renewal();
         let count = leases.len();
         Box::pin(self.request("extend", script, timeout, move |reply| reply::extended(reply, count)))
     }
 
     fn park(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool> {
         let job = (id.to_string(), token.to_string());
-        let script = self.call(&PARK).arg(job).arg(lease_millis(lease));
+        let script = self.queue.call(&PARK).arg(job).arg(lease_millis(lease));
         Box::pin(self.request("park", script, timeout, reply::flag))
     }
 
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool> {
         let job = (id.to_string(), token.to_string());
-        let script = self.call(&START).arg(job).arg(lease_millis(lease));
+        let script = self.queue.call(&START).arg(job).arg(lease_millis(lease));
         Box::pin(self.request("start", script, timeout, reply::flag))
     }
 
     fn settle(&self, run: &Settlement, timeout: Duration) -> BackendFuture<'_, SettleReply> {
         let (result, delay, cause, error) = run.result.parts();
         let job = (run.id.to_string(), run.token.to_string());
-        let details = (result, millis(delay), cause);
-        let script = self.call(&SETTLE).arg(job).arg(details).args(error.iter());
-        Box::pin(self.request("settle", script, timeout, reply::settled))
+        let arguments = command(("settle", job, result, millis(delay), cause, error));
+        Box::pin(async move {
+            let reply = self.work.run(arguments, 0, timeout).await?;
+            reply::settled(&reply).ok_or_else(|| reply::unexpected("settle"))
+        })
     }
 
     #[cfg(feature = "__admin")]
     fn announce(&self, change: String, timeout: Duration) -> BackendFuture<'_, ()> {
         Box::pin(async move {
-            let deadline = crate::backend::deadline(&self.background, timeout)?;
-            let link = self.servers.link(&self.keys[0], &deadline).await?;
-            let publish = command(("PUBLISH", &self.channel, change));
+            let deadline = self.queue.deadline(timeout)?;
+            let link = self.queue.servers.link(&self.queue.keys[0], &deadline).await?;
+            let publish = command(("PUBLISH", &self.queue.channel, change));
             link.run_command(&publish, &deadline).await?;
             Ok(())
         })
     }
 
     fn count(&self, timeout: Duration) -> BackendFuture<'_, JobCounts> {
-        Box::pin(self.request("count", self.call(&COUNT), timeout, reply::counts))
+        Box::pin(self.request("count", self.queue.call(&COUNT), timeout, reply::counts))
     }
 
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>> {
         let range = (offset.min(MAX_COUNT), limit.min(MAX_LISTED));
-        let script = self.call(&LIST).arg(state.stored_name()).arg(range).large_transfer();
+        let script = self
+            .queue
+            .call(&LIST)
+            .arg(state.stored_name())
+            .arg(range)
+            .large_transfer();
         Box::pin(self.request("list", script, timeout, reply::listed))
     }
 
@@ -295,7 +254,7 @@ impl JobBackend for RedisJobBackend {
         Box::pin(async move {
             let mut cursor = (String::new(), 0);
             loop {
-                let script = self.call(&scripts::LIST_GROUP).arg((&group, limit)).arg(cursor);
+                let script = self.queue.call(&scripts::LIST_GROUP).arg((&group, limit)).arg(cursor);
                 match self.request("list_group", script, timeout, reply::group).await? {
                     ControlFlow::Continue(next) => cursor = next,
                     ControlFlow::Break(page) => return Ok(page),
@@ -306,40 +265,51 @@ impl JobBackend for RedisJobBackend {
 
     #[cfg(feature = "__admin")]
     fn list_waiting(&self, cursor: Option<String>, timeout: Duration) -> BackendFuture<'_, WaitingPage> {
-        let script = self.call(&scripts::LIST_WAITING).arg(cursor.as_deref().unwrap_or("0"));
+        let script = self
+            .queue
+            .call(&scripts::LIST_WAITING)
+            .arg(cursor.as_deref().unwrap_or("0"));
         Box::pin(self.request("list_waiting", script, timeout, reply::waiting))
     }
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {
-        let script = self.call(&FIND).arg(id.to_string()).large_transfer();
+        let script = self.queue.call(&FIND).arg(id.to_string()).large_transfer();
         Box::pin(self.request("find", script, timeout, reply::found))
     }
 
     fn find_small(&self, id: Uuid, max_len: usize, timeout: Duration) -> BackendFuture<'_, FindReply> {
-        let script = self.call(&FIND).arg((id.to_string(), max_len));
+        let script = self.queue.call(&FIND).arg((id.to_string(), max_len));
         Box::pin(self.request("find", script, timeout, reply::found))
     }
 
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation> {
-        let script = self.change(&CANCEL, is_one).arg(id.to_string()).arg("cancel");
+        let script = self.queue.change(&CANCEL, is_one).arg(id.to_string()).arg("cancel");
         Box::pin(self.request("cancel", script, timeout, reply::cancelled))
     }
 
     #[cfg(feature = "__admin")]
     fn cancel_waiting(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, bool> {
-        let script = self.change(&CANCEL, is_one).arg(id.to_string()).arg("cancel_waiting");
+        let script = self
+            .queue
+            .change(&CANCEL, is_one)
+            .arg(id.to_string())
+            .arg("cancel_waiting");
         Box::pin(self.request("cancel", script, timeout, |reply| {
             reply::cancelled(reply).map(|result| result == Cancellation::Cancelled)
         }))
     }
 
     fn withdraw(&self, ids: &[Uuid], timeout: Duration) -> BackendFuture<'_, ()> {
-        let script = self.call(&WITHDRAW).args(ids.iter().map(Uuid::to_string));
+        let script = self.queue.call(&WITHDRAW).args(ids.iter().map(Uuid::to_string));
         Box::pin(self.request("withdraw", script, timeout, |_| Some(())))
     }
 
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool> {
-        let script = self.change(&RETRY, is_one).arg(id.to_string()).arg(request.to_string());
+        let script = self
+            .queue
+            .change(&RETRY, is_one)
+            .arg(id.to_string())
+            .arg(request.to_string());
         Box::pin(self.request("retry", script, timeout, reply::flag))
     }
 
@@ -347,7 +317,7 @@ impl JobBackend for RedisJobBackend {
         let range = (until.min(MAX_COUNT), limit.min(MAX_SWEPT));
         let retries = u8::from(action == DeadJobAction::Retry);
         // Finding nothing is at stake too, because an earlier copy may have swept the jobs.
-        let script = self.change(&SWEEP_DEAD, |_| true).arg(range).arg(retries);
+        let script = self.queue.change(&SWEEP_DEAD, |_| true).arg(range).arg(retries);
         Box::pin(self.request("sweep_dead", script, timeout, reply::number))
     }
 }

@@ -31,8 +31,10 @@ pub(super) fn is_damaged(reply: &Value) -> bool {
     matches!(reply, Value::SimpleString(status) if status == "DAMAGED")
 }
 
-pub(super) fn is_stored(reply: &Value) -> bool {
-    matches!(enqueued(reply), Some(EnqueueReply::Stored { .. }))
+/// `replies` has one for each call of a group.
+pub(super) fn has_stored_any(replies: &Value) -> bool {
+    let is_stored = |reply| matches!(enqueued(reply), Some(EnqueueReply::Stored { .. }));
+    array(replies).is_some_and(|each| each.iter().any(is_stored))
 }
 
 pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {

@@ -1,4 +1,4 @@
-//! The scripts of the job backend. Most begin with `overdue.lua` and `lib.lua`.
+//! The scripts of the job backend. Most begin with `overdue.lua`, `changes.lua` and `lib.lua`.
 
 use crate::backend::redis::client::script::LuaScript;
 
@@ -6,6 +6,7 @@ macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(&[
             include_str!("overdue.lua"),
+            include_str!("changes.lua"),
             include_str!("lib.lua"),
             $(include_str!($file)),+
         ])
@@ -17,11 +18,10 @@ pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 /// The half of [`HAS_UNFINISHED`] that needs only the key `scheduled_groups`.
 pub(super) static FIRST_OVERDUE: LuaScript =
     LuaScript::new(&[include_str!("overdue.lua"), include_str!("first_overdue.lua")]);
-pub(super) static LEASE: LuaScript = script!("damage.lua", "lease.lua");
+pub(super) static WORK: LuaScript = script!("damage.lua", "lease.lua", "settle.lua", "work.lua");
 pub(super) static SIGN_OFF: LuaScript = script!("sign_off.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");
 pub(super) static START: LuaScript = script!("start.lua");
-pub(super) static SETTLE: LuaScript = script!("settle.lua");
 pub(super) static PARK: LuaScript = script!("park.lua");
 pub(super) static COUNT: LuaScript = script!("count.lua");
 pub(super) static LIST: LuaScript = script!("describe.lua", "list.lua");

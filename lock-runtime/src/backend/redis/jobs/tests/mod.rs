@@ -1,10 +1,13 @@
 //! The job backend conformance tests, and Redis-specific tests.
 
+mod groups;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ::url::Url;
 
+use super::queue::KEYS;
 use super::*;
 use crate::backend::jobs::tests::jobs;
 use crate::backend::jobs::tests::scheduling::after;
@@ -152,14 +155,13 @@ async fn unsupported_job_expires_when_idle_worker_returns() {
 async fn all_keys_of_queue_share_one_slot() {
     let backend = backend("redis://127.0.0.1:1");
     for namespace in ["", "lock:", "{shop}:", "}", "%7B", "a}b{c}", "ä"] {
-        let calls = RedisJobBackend::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace);
+        let calls = Queue::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace);
         let slots: BTreeSet<u16> = calls.keys.iter().map(|key| slot(key)).collect();
         assert_eq!(slots.len(), 1, "{namespace:?}: {:?}", calls.keys);
     }
     // Different namespaces can be on different nodes.
-    let slot_of = |namespace| {
-        slot(&RedisJobBackend::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace).channel)
-    };
+    let slot_of =
+        |namespace| slot(&Queue::new(Arc::clone(&backend.0.topology), RuntimeRef::default(), namespace).channel);
     assert_ne!(slot_of("lock:"), slot_of("shop:"));
 }
 

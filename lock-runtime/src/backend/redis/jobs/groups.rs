@@ -1,0 +1,157 @@
+//! [`Groups`]: concurrent calls of a script share one run of it.
+//!
+//! Most of a run's cost does not depend on its jobs. So while the server is busy with earlier
+//! calls, further ones form a group. A task on the background thread sends the groups, in order.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use redis::{Cmd, Value};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use super::queue::Queue;
+use crate::backend::jobs::GATHERING;
+use crate::backend::redis::master::script_call::{ScriptCall, words};
+use crate::backend::transfer::is_large;
+use crate::backend::{BackendResult, task_stopped};
+use crate::background::runtime::{Deadline, boxed};
+
+/// With only one, a lone job's poll would wait for the reply to its result.
+const GROUPS_IN_FLIGHT: usize = 2;
+/// A group takes no further call once it has this many bytes, because a script blocks the server.
+const GROUP_BYTES: usize = 16 * 1024;
+
+pub(super) struct Groups {
+    script: Script,
+    /// The first call spawns the task, and dropping this sender ends it.
+    calls: OnceLock<mpsc::UnboundedSender<Call>>,
+}
+
+/// A script that runs its calls with `together` of `changes.lua`.
+#[derive(Clone)]
+struct Script {
+    queue: Arc<Queue>,
+    start: fn(&Queue) -> ScriptCall,
+}
+
+struct Call {
+    arguments: Cmd,
+    deadline: Deadline,
+    made_at: Instant,
+    caller: oneshot::Sender<BackendResult<Value>>,
+}
+
+impl Groups {
+    /// `start` returns a call of the script that has only the queue's own arguments.
+    pub(super) fn new(queue: &Arc<Queue>, start: fn(&Queue) -> ScriptCall) -> Self {
+        let queue = Arc::clone(queue);
+        Self {
+            script: Script { queue, start },
+            calls: OnceLock::new(),
+        }
+    }
+
+    /// Returns the reply to one call, which sends or gets `bytes` of jobs.
+    pub(super) async fn run(&self, arguments: Cmd, bytes: usize, timeout: Duration) -> BackendResult<Value> {
+        let deadline = self.script.queue.deadline(timeout)?;
+        // It takes another connection.
+        if is_large(bytes) {
+            return self.script.run_alone(&arguments, bytes, &deadline).await;
+        }
+        let calls = self.calls.get_or_init(|| {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            deadline.runtime().spawn(self.script.clone().gather(receiver));
+            sender
+        });
+        let (caller, reply) = oneshot::channel();
+        let call = Call {
+            arguments,
+            deadline,
+            made_at: Instant::now(),
+            caller,
+        };
+        calls.send(call).map_err(|_| task_stopped())?;
+        reply.await.map_err(|_| task_stopped())?
+    }
+}
+
+impl Script {
+    async fn gather(self, mut calls: mpsc::UnboundedReceiver<Call>) {
+        let in_flight = Arc::new(Semaphore::new(GROUPS_IN_FLIGHT));
+        while let Some(first) = calls.recv().await {
+            let turn = timeout_at(first.made_at + GATHERING, Arc::clone(&in_flight).acquire_owned()).await;
+            let mut bytes = first.bytes();
+            let mut group = vec![first];
+            while bytes < GROUP_BYTES
+                && let Ok(call) = calls.try_recv()
+            {
+                bytes += call.bytes();
+                group.push(call);
+            }
+            tokio::spawn(boxed(self.clone().send(group, turn.ok().and_then(Result::ok))));
+        }
+    }
+
+    async fn send(self, group: Vec<Call>, turn: Option<OwnedSemaphorePermit>) {
+        // Nobody waits for longer than its own timeout. The other callers then have time to retry.
+        let Some(deadline) = group.iter().map(|call| &call.deadline).min_by_key(|it| it.at()) else {
+            return;
+        };
+        let mut replies = self.run(group.iter().map(|call| &call.arguments), 0, deadline).await;
+        drop(turn);
+        for (index, call) in group.into_iter().enumerate() {
+            let reply = match &mut replies {
+                Ok(replies) => Ok(reply_at(replies, index)),
+                Err(failure) => {
+                    let copy = failure.without_source();
+                    Err(std::mem::replace(failure, copy))
+                }
+            };
+            if let Ok(Value::Nil) = reply {
+                tokio::spawn(boxed(self.clone().repeat_alone(call)));
+            } else {
+                // The caller may have stopped waiting.
+                drop(call.caller.send(reply));
+            }
+        }
+    }
+
+    /// Only a call that is alone gets its error, to which the connection may have to react.
+    async fn repeat_alone(self, call: Call) {
+        let reply = self.run_alone(&call.arguments, 0, &call.deadline).await;
+        drop(call.caller.send(reply));
+    }
+
+    async fn run_alone(&self, arguments: &Cmd, bytes: usize, deadline: &Deadline) -> BackendResult<Value> {
+        let mut replies = self.run([arguments], bytes, deadline).await?;
+        Ok(reply_at(&mut replies, 0))
+    }
+
+    async fn run(
+        &self,
+        calls: impl IntoIterator<Item = &Cmd>,
+        bytes: usize,
+        deadline: &Deadline,
+    ) -> BackendResult<Value> {
+        let mut script = (self.start)(&self.queue).transferring(bytes);
+        for arguments in calls {
+            script = script.arg(words(arguments).count()).args(words(arguments));
+        }
+        self.queue.run(&script, deadline).await
+    }
+}
+
+impl Call {
+    fn bytes(&self) -> usize {
+        words(&self.arguments).map(<[u8]>::len).sum()
+    }
+}
+
+/// Returns `Nil` for a call that has failed.
+fn reply_at(replies: &mut Value, index: usize) -> Value {
+    match replies {
+        Value::Array(each) => each.get_mut(index).map(std::mem::take).unwrap_or_default(),
+        _ => Value::Nil,
+    }
+}
