@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+/// A connection is quiet with up to this many requests. Each would gather only a few others.
+pub(crate) const QUIET_REQUESTS: usize = 4;
 /// A reply has queued if it takes this many times as long as the fastest.
 const QUEUED: u32 = 2;
 /// If a lone request takes this many times as long, the way to the server has changed.
@@ -51,8 +53,9 @@ impl Queueing {
         self.fastest.unwrap_or_default()
     }
 
-    pub(crate) fn is_queueing(&self) -> bool {
-        self.latest > self.round_trip() * QUEUED
+    /// `requests` are those without a reply, whether they have been sent or not.
+    pub(crate) fn is_queueing(&self, requests: usize) -> bool {
+        requests > QUIET_REQUESTS && self.latest > self.round_trip() * QUEUED
     }
 }
 
@@ -82,7 +85,13 @@ mod tests {
             for (micros, company) in replies {
                 queueing.record_reply(Duration::from_micros(*micros), *company);
             }
-            assert_eq!(queueing.is_queueing(), expected, "{:?}", replies.last().map(|it| it.0));
+            assert!(!queueing.is_queueing(QUIET_REQUESTS));
+            assert_eq!(
+                queueing.is_queueing(QUIET_REQUESTS + 1),
+                expected,
+                "{:?}",
+                replies.last().map(|it| it.0)
+            );
         }
     }
 }

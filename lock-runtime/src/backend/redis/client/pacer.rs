@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use super::batch::MAX_OPERATIONS;
-use crate::health::queueing::{Company, Queueing};
-
-/// A connection is quiet with up to this many operations in flight.
-const QUIET_OPERATIONS: usize = 4;
+use crate::health::queueing::{Company, QUIET_REQUESTS, Queueing};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Write {
@@ -37,13 +34,13 @@ impl Pacer {
 
     /// Returns true while posts gather.
     pub(super) fn is_busy(&self) -> bool {
-        self.in_flight() > QUIET_OPERATIONS && self.queueing.is_queueing()
+        self.queueing.is_queueing(self.in_flight())
     }
 
     /// Counts an operation that waits for no other.
     pub(super) fn send(&mut self) -> Write {
         self.unwritten += 1;
-        if self.in_flight() <= QUIET_OPERATIONS {
+        if self.in_flight() <= QUIET_REQUESTS {
             Write::Now
         } else {
             Write::Soon

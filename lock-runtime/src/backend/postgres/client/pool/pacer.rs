@@ -20,6 +20,8 @@ pub(super) struct NextBatch {
     /// True if it has a release whose caller waits until it is written.
     pub(super) is_urgent: bool,
     pub(super) is_full: bool,
+    /// All requests of the session, queued or in flight.
+    pub(super) requests: usize,
 }
 
 impl Pacer {
@@ -29,7 +31,7 @@ impl Pacer {
         if in_flight >= MAX_PIPELINED {
             return None;
         }
-        let is_queueing = self.queueing.is_queueing();
+        let is_queueing = self.queueing.is_queueing(next.requests);
         // The server works on one statement while the client makes the next.
         if next.is_urgent && (!is_queueing || in_flight == 1) {
             return Some(Duration::ZERO);
@@ -63,17 +65,19 @@ mod tests {
     const PLAIN: NextBatch = NextBatch {
         is_urgent: false,
         is_full: false,
+        requests: 8,
     };
     const RELEASE: NextBatch = NextBatch {
         is_urgent: true,
         ..PLAIN
     };
+    const QUIET: NextBatch = NextBatch { requests: 2, ..PLAIN };
     const FULL: NextBatch = NextBatch { is_full: true, ..PLAIN };
 
     #[test]
     fn table() {
         // The latencies so far in µs, the batch, the statements in flight, and the delay in µs.
-        let table: [(&[u64], _, _, _); 11] = [
+        let table: [(&[u64], _, _, _); 12] = [
             (&[], PLAIN, 1, None),
             (&[], RELEASE, 2, Some(0)),
             (&[1_200], PLAIN, 1, Some(0)),
@@ -82,6 +86,7 @@ mod tests {
             (&[1_200], FULL, 2, Some(0)),
             (&[1_200], RELEASE, MAX_PIPELINED, None),
             (&[1_200, 3_000], PLAIN, 1, None),
+            (&[1_200, 3_000], QUIET, 1, Some(0)),
             (&[1_200, 3_000], RELEASE, 1, Some(0)),
             (&[1_200, 3_000], RELEASE, 2, None),
             (&[1_200, 3_000], FULL, 2, Some(0)),

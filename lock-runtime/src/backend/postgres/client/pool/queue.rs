@@ -51,6 +51,10 @@ impl RequestQueue {
         self.requests.push_back(request);
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.requests.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.requests.is_empty()
     }

@@ -229,6 +229,7 @@ impl Session {
         let next = NextBatch {
             is_urgent: queue.is_urgent(),
             is_full: queue.has_full_batch(),
+            requests: queue.len() + self.running.iter().map(|it| it.requests.len()).sum::<usize>(),
         };
         let delay = self.pacer.delay(next, self.running.len())?;
         Some(now.max(last.sent + delay))
