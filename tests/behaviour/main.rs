@@ -43,6 +43,7 @@ mod redis_layout;
 mod reentry;
 mod release;
 mod renewal;
+mod replace;
 mod runtimes;
 mod sharing;
 mod shield;

@@ -35,6 +35,7 @@ mod permissions;
 mod posts;
 mod reconnect;
 mod rejected_requests;
+mod replace;
 mod result_storage;
 mod stacks;
 mod stalled_callers;

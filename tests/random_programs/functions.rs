@@ -51,7 +51,13 @@ functions! {
     cached: own(key = "cached:<call.a>", on_conflict = "retry", once = "1day", fingerprint = ());
     undone: own(key = "<call.a>", on_conflict = "retry", max_hold = "1s", compensate = undo(replica, call.id));
     reenters_undone: own(key = "<call.a>", on_conflict = "retry", reentrant, compensate = undo(replica, call.id));
+    replaces: own(key = "<call.a>", on_conflict = "replace");
+    replaces_waiters: own(key = "<call.a>", on_conflict = "replace", on_lost = "continue");
+    replaces_undone: own(key = "<call.a>", on_conflict = "replace", compensate = undo(replica, call.id));
 
+    stack_replaces:
+        own(key = "<call.a>", on_conflict = "replace")
+        own(key = "<call.b>", on_conflict = "retry");
     stack:
         own(key = "<call.a>", on_conflict = "retry")
         own(key = "<call.b>", on_conflict = "retry");

@@ -17,12 +17,12 @@
 //! `LostReason` and `LockError` are non-exhaustive, so these two must not compile:
 //!
 //! ```compile_fail,E0004
-//! use lock_runtime::LostReason::{self, Expired, MaxHold, Missing, Shutdown, Taken};
+//! use lock_runtime::LostReason::{self, Expired, MaxHold, Missing, Replaced, Shutdown, Taken};
 //!
 //! fn is_over(reason: LostReason) -> bool {
 //!     match reason {
 //!         Expired | MaxHold => true,
-//!         Missing | Shutdown | Taken => false,
+//!         Missing | Replaced | Shutdown | Taken => false,
 //!     }
 //! }
 //! ```
@@ -65,6 +65,7 @@ pub mod any_server;
 pub mod authority;
 pub mod backends;
 pub mod cancellation;
+pub mod chat;
 pub mod cluster_group;
 pub mod common;
 pub mod config;

@@ -34,6 +34,7 @@ mod redlock_connect;
 mod redlock_fences;
 mod redlock_renewal;
 mod redlock_restart;
+mod replace;
 mod replica_faults;
 mod replica_waits;
 mod replicas;

@@ -201,7 +201,7 @@ async fn write_changes(waits: &[Arc<Wait>]) {
     let mut writes = Vec::new();
     for ((name, fence), (lease, waits)) in bodies.into_iter().filter(|(hold, _)| changed.contains(hold)) {
         let record = NewRecord {
-            ends_run: false,
+            is_announced: false,
             kind: RecordKind::Waits,
             number: fence.get(),
             text: waits.iter().map(|wait| wait.line()).collect(),

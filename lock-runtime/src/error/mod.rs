@@ -20,7 +20,7 @@ pub(crate) use self::list_progress::ListProgress;
 pub use self::lost_reason::LostReason;
 #[cfg(feature = "once")]
 use self::wording::after_unreadable;
-use self::wording::{after_reentry, for_key, invalid_key, invalid_option, invalid_url};
+use self::wording::{after_reentry, for_key, invalid_key, invalid_option, invalid_url, lost};
 use crate::holder::{Holder, StoredLock};
 use crate::key::{Key, Keys};
 
@@ -98,10 +98,7 @@ pub enum LockError {
     /// Unless its transaction was tied to the lease, the body may have written data without holding
     /// the lock. Check its last writes, and use the [fencing token](crate::Fence) to reject late
     /// ones.
-    #[error(
-        "the lease on lock `{key}` was lost ({reason}); check for incomplete or unprotected writes",
-        key = .key.escaped()
-    )]
+    #[error("{}", lost(.key, *.reason))]
     #[non_exhaustive]
     Lost {
         /// The lock that was lost.
@@ -382,6 +379,8 @@ pub enum Reentry {
     CallAcrossLeases {
         is_reentrant: bool,
     },
+    /// The compensation of a replaced call, which keeps its locks until that has ended.
+    CompensationOfReplaced,
     #[cfg(feature = "queue")]
     AwaitedJob,
 }

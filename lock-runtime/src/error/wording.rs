@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fmt;
 
-use super::{LockError, Reentry};
+use super::{LockError, LostReason, Reentry};
 #[cfg(feature = "once")]
 use super::{NotStored, OtherFunction};
 use crate::key::Key;
@@ -69,6 +69,16 @@ pub(super) fn after_unreadable(source: &(dyn Error + 'static)) -> String {
     }
 }
 
+pub(super) fn lost(key: &Key, reason: LostReason) -> String {
+    let key = key.escaped();
+    match reason {
+        LostReason::Replaced => {
+            format!("a newer call for lock `{key}` has replaced this one; a repeat would replace that call in turn")
+        }
+        _ => format!("the lease on lock `{key}` was lost ({reason}); check for incomplete or unprotected writes"),
+    }
+}
+
 pub(super) fn invalid_key(key: &Key) -> String {
     match key.as_str() {
         "" => "invalid lock key".to_owned(),
@@ -116,6 +126,10 @@ pub(super) fn after_reentry(reentry: Reentry) -> &'static str {
         Reentry::CallAcrossLeases { is_reentrant: true } => {
             ", and a list of keys cannot re-enter locks that were taken one by one; use one list in the outer call, \
              as in `key = [\"a\", \"b\"]`"
+        }
+        Reentry::CompensationOfReplaced => {
+            ", which was replaced, and keeps it until its `compensate` has ended; pass `reason` to that function, and \
+             take this lock only if `reason != LostReason::Replaced`"
         }
         #[cfg(feature = "queue")]
         Reentry::AwaitedJob => ", so the job cannot run; wait for it after that call has returned",

@@ -39,6 +39,8 @@ pub(crate) struct Ambient {
     /// The leases of the calls around a shield whose future goes on without them.
     pub(crate) outlived: Vec<Lease>,
     pub(crate) is_compensating: bool,
+    /// The leases that replaced calls keep while their compensation runs here.
+    pub(crate) replaced: Vec<Lease>,
     /// The manager of the worker whose job runs here.
     pub(crate) worker: Option<Erased>,
     /// The `RunningJob`.
@@ -86,6 +88,12 @@ impl Ambient {
 /// Returns the innermost shield.
 pub(crate) fn shield() -> Option<Arc<Scope>> {
     Ambient::read(|ambient| ambient.shield.clone())
+}
+
+/// Returns true if an enclosing shield is about to drop the running code. A call then yields, so
+/// that the drop happens before it sends anything.
+pub(crate) fn is_shield_finished() -> bool {
+    shield().is_some_and(|shield| shield.is_finished())
 }
 
 /// What code keeps when this library moves it to another task or thread.

@@ -171,7 +171,7 @@ impl Lease {
     pub(crate) fn on_postgres(&self) -> impl DoubleEndedIterator<Item = &Self> {
         self.parts()
             .iter()
-            .filter(|part| part.inner().context.capabilities.has_transactions)
+            .filter(|part| part.inner().context.capabilities.schema.is_some())
     }
 
     pub(crate) fn inners(&self) -> impl DoubleEndedIterator<Item = &LeaseInner> {

@@ -378,6 +378,12 @@ impl LockManager {
         let caller = nesting::caller(context);
         resolved.caller = caller;
         resolved.lease.body = caller.max(Caller::InBody);
+        if caller == Caller::Compensation
+            && let Some(key) = nesting::find_replaced(context, keys)
+        {
+            let by = Private(Reentry::CompensationOfReplaced);
+            return Err(LockError::Reentered { key, by });
+        }
         let is_reentrant = options.reentrant;
         let (key, by) = match nesting::find_held(context, keys, resolved.mode) {
             None => return Ok(Continue(resolved)),
@@ -447,9 +453,7 @@ impl ManagerInner {
         on_conflict: OnConflict,
         precondition: Option<Precondition>,
     ) -> Result<Acquisition, LockError> {
-        if ambient::shield().is_some_and(|shield| shield.is_finished()) {
-            // An enclosing `shield` is about to drop this call. Yield, so that the drop happens
-            // before the call acquires a lock.
+        if ambient::is_shield_finished() {
             tokio::task::yield_now().await;
         }
         let acquirer = self.acquirer(keys.first())?;

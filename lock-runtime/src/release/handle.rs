@@ -204,7 +204,7 @@ impl LeaseHandle {
             // finish.
             let is_stopped = lease.options.properties().is_supervised && end != HoldEnd::Completed;
             if is_stopped || lease.options.properties().is_open_ended {
-                lease.stop();
+                lease.stop(LostReason::Shutdown);
             }
             self.active_leases.store_result(&lease)
         } else {

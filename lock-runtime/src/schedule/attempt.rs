@@ -147,7 +147,7 @@ impl Attempt {
             number: self.number,
             text: format!("{} {} {} {}", self.tick_ms, self.count, self.state as u8, self.error),
             retention_ms,
-            ends_run: self.state != AttemptState::Running,
+            is_announced: self.state != AttemptState::Running,
         }
     }
 }

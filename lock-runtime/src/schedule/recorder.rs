@@ -349,7 +349,7 @@ impl Recorder {
             number: success.tick_ms,
             text: success.owner.clone(),
             retention_ms: self.retention_ms(),
-            ends_run: true,
+            is_announced: true,
         }
     }
 
@@ -365,7 +365,7 @@ impl Recorder {
             number: since_ms,
             text: definition,
             retention_ms: self.retention_ms(),
-            ends_run: false,
+            is_announced: false,
         };
         self.write_now(record).await
     }
@@ -379,7 +379,7 @@ impl Recorder {
     /// background task, so that they go on if the job's future is dropped. Only the end of a
     /// shutdown cancels that task.
     async fn write_and_release(&self, record: NewRecord, timeout: Duration, mut hold: Hold) -> BackendResult<()> {
-        debug_assert!(record.ends_run, "waiting replicas must be told of the release");
+        debug_assert!(record.is_announced, "waiting replicas must be told of the release");
         let write = self.write(record, timeout);
         let task = self.background.spawn(async move {
             let written = write.await;
@@ -395,7 +395,7 @@ impl Recorder {
         let deadline = Deadline::after(&self.background, timeout);
         async move {
             let write = || store.write(key.name(), &record, deadline.left().min(REPLY_TIMEOUT));
-            retry_transient(&deadline, write).await
+            retry_transient(&deadline, write).await.map(drop)
         }
     }
 }

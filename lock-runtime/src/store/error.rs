@@ -49,7 +49,7 @@ impl OptionalMethod {
             ),
             Self::Released => ("notifications", "a `LockStore` that implements `released`"),
             Self::Values => (
-                "`once`, `forget`, `every` or `cron`",
+                "`once`, `forget`, `every`, `cron` or `on_conflict = \"replace\"`",
                 "Redis, PostgreSQL, or a `LockStore` that implements `get` and `compare_and_set`",
             ),
             Self::Now => ("a common clock", "a `LockStore` that implements `now`"),

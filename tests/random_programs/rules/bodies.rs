@@ -16,8 +16,9 @@ impl History {
         match self.bodies[body].worker {
             Some(worker) => self.job_starts(call, worker),
             None => {
+                let outlives_caller = self.calls[call].has("replace") && self.calls[call].node.shield.is_some();
                 self.check(
-                    self.calls[call].caller_left.is_none(),
+                    self.calls[call].caller_left.is_none() || outlives_caller,
                     "no body starts after its caller has left",
                 );
                 self.check(
@@ -33,6 +34,7 @@ impl History {
             "only a nested body starts during a shutdown",
         );
         self.check_main_lock(body);
+        self.check_replacements(body);
         for lock in &self.calls[call].locks.clone() {
             self.check(
                 !self.results.contains_key(&lock.key),

@@ -86,7 +86,7 @@ impl History {
 
     fn may_lose_any(&self, body: usize) -> bool {
         let call = self.bodies[body].call;
-        self.calls[call].locks.iter().any(|lock| self.may_lose(call, &lock.key))
+        self.may_be_replaced(call) || self.calls[call].locks.iter().any(|lock| self.may_lose(call, &lock.key))
     }
 
     /// The lease of a dropped job keeps its lock, but says that it is not held, to end the closure.

@@ -11,6 +11,7 @@ mod jobs;
 mod lists;
 mod outages;
 mod reentry;
+mod replacements;
 mod results;
 mod ties;
 

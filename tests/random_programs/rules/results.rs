@@ -84,7 +84,9 @@ impl History {
     }
 
     fn loss_fits(&self, call: usize, error: &LockError) -> bool {
-        if !self.may_lose(call, key_of(error)) {
+        let is_replaced = error.is_replaced() && self.may_be_replaced(call);
+        let is_lost = !error.is_replaced() || self.calls[call].has("reentrant");
+        if !is_replaced && !(is_lost && self.may_lose(call, key_of(error))) {
             return false;
         }
         if self.direct_body(call).is_none() {

@@ -107,7 +107,7 @@ impl RecordBackend for LockStoreBackend {
         })
     }
 
-    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
+    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
             let key = value_key(name, Some(record.kind));
             let deadline = self.deadline(timeout)?;
@@ -117,7 +117,7 @@ impl RecordBackend for LockStoreBackend {
             // A tick keeps its first success, also against a holder that was paused.
             let least_kept = record.number + u64::from(record.kind != RecordKind::Success);
             let stays = |old: &str| Record::parse(old).is_some_and(|old| old.number >= least_kept);
-            self.set_unless(key, old, new, stays, &deadline).await.map(drop)
+            self.set_unless(key, old, new, stays, &deadline).await
         })
     }
 

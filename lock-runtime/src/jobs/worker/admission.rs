@@ -122,7 +122,11 @@ impl Run {
     /// Returns true if a body with `"continue"` has seen its stop. Its output stands, but may only
     /// be its answer to that.
     fn has_given_up(&self) -> bool {
-        !self.on_lost.drops_body() && self.lock.inners().any(|lease| lease.snapshot().stop == Stop::Noticed)
+        !self.on_lost.drops_body()
+            && self
+                .lock
+                .inners()
+                .any(|lease| matches!(lease.snapshot().stop, Stop::Noticed(_)))
     }
 }
 
@@ -374,7 +378,7 @@ impl Admission {
             run.is_stopped = is_held;
         }
         for lease in lock.inners() {
-            lease.stop();
+            lease.stop(LostReason::Shutdown);
         }
         match on_lost {
             OnLost::Compensate => true,

@@ -17,6 +17,7 @@ mod nested;
 mod optional;
 mod periodic;
 mod queue;
+mod replace;
 mod stores;
 
 fn main() {
@@ -39,10 +40,11 @@ fn main() {
         ["optional", url] => optional::run(url),
         ["periodic", ref arguments @ ..] => periodic::run(arguments),
         ["queue", ref arguments @ ..] => queue::run(arguments),
+        ["replace", url] => replace::run(url),
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: cache | connect | contend | cron | etcd | exit | fork | fork-twice | kubernetes | lock | mysql | nested | optional | periodic | queue | sqlite, and its arguments"
+            "usage: cache | connect | contend | cron | etcd | exit | fork | fork-twice | kubernetes | lock | mysql | nested | optional | periodic | queue | replace | sqlite, and its arguments"
         ),
     }
 }

@@ -459,16 +459,16 @@ impl RecordBackend for PostgresBackend {
         Some(self.subscribe(SubscribeTo::Release(&format!("schedule {name}"))))
     }
 
-    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
+    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, bool> {
         let request = Request::WriteRecord {
             names: [name],
             kind: record.kind.name(),
             number: record.number,
             text: &record.text,
             retention_ms: record.retention_ms,
-            ends_run: record.ends_run,
+            ends_run: record.is_announced,
         };
-        Box::pin(self.send::<IgnoredAny>(request, timeout).map_ok(drop))
+        Box::pin(self.send(request, timeout))
     }
 
     fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {

@@ -19,13 +19,13 @@ impl RecordBackend for RedisBackend {
         Some(Box::new(self.subscribe_release(name)))
     }
 
-    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, ()> {
+    fn write<'a>(&'a self, name: &'a str, record: &'a NewRecord, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
             let script = WRITE_RECORD.keys(1).arg(self.names().record(record.kind, name));
             let script = script.arg((record.number, &record.text, record.retention_ms));
-            let script = script.arg(record.ends_run.then(|| self.names().free_channel(name)));
+            let script = script.arg(record.is_announced.then(|| self.names().free_channel(name)));
             let deadline = self.deadline(timeout)?;
-            self.0.topology.run(name, &script, &deadline).await.map(drop)
+            Ok(self.0.topology.run(name, &script, &deadline).await? == redis::Value::Int(1))
         })
     }
 

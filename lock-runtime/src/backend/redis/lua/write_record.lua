@@ -1,4 +1,4 @@
--- Replaces a periodic job's record, unless the stored record has a larger number. If there is a
+-- Replaces a record, unless the stored record has a larger number. If there is a
 -- `channel`, announces the write there.
 local record = KEYS[1]
 local number = ARGV[1]

@@ -1,0 +1,46 @@
+//! Of the calls with `"replace"` for a key, the newest wins.
+
+use crate::history::{Call, Compensation, History};
+
+impl History {
+    /// Call this when a body starts.
+    pub(super) fn check_replacements(&mut self, body: usize) {
+        let call = self.bodies[body].call;
+        for earlier in 0..body {
+            let other = self.bodies[earlier].call;
+            let Some(key) = self.calls[other].replacing_key().map(str::to_owned) else {
+                continue;
+            };
+            let Some(lock) = self.calls[call].lock(&key).cloned() else {
+                continue;
+            };
+            if self.may_reenter(call, &lock) || self.may_be_forced(other, &key) {
+                continue;
+            }
+            self.check(
+                other < call || !lock.has("replace"),
+                "no older body begins after a newer one",
+            );
+            // A compensation that is dropped with its caller never finishes.
+            let is_compensating =
+                self.bodies[earlier].compensation == Compensation::Started && self.calls[other].caller_left.is_none();
+            self.check(
+                !is_compensating || self.may_lose(other, &key),
+                "the compensation of a replaced call ends under its lock",
+            );
+        }
+    }
+
+    /// Returns true if a newer call has asked for the call's key.
+    pub(super) fn may_be_replaced(&self, call: usize) -> bool {
+        let key = self.calls[call].replacing_key();
+        key.is_some() && self.calls[call + 1..].iter().any(|newer| newer.replacing_key() == key)
+    }
+}
+
+impl Call {
+    pub(super) fn replacing_key(&self) -> Option<&str> {
+        let lock = self.locks.iter().find(|lock| lock.has("replace"))?;
+        Some(&lock.key)
+    }
+}
