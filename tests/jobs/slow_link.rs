@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::jobs::{JobOutcome, JobState};
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::in_schema;
 use lock_tests::{
     Backend, Proxy, RedisServer, Remote, Server, TIMEOUT, Topology, at_rate, eventually, on_each_server, within,
 };
@@ -331,7 +332,7 @@ async fn locked_job_table_holds_up_no_large_result() {
     let (client, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
     tokio::spawn(connection);
     client
-        .batch_execute("BEGIN; LOCK TABLE distributed_lock.job")
+        .batch_execute(&in_schema("BEGIN; LOCK TABLE distributed_lock.job"))
         .await
         .unwrap();
     let shop = Shop::new(&locks);

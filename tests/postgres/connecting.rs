@@ -224,7 +224,7 @@ async fn listen_and_statement_cancellation_work_over_tls() {
     let (guard, waiter) = (hold(&locks, "a").await, locks.clone());
     let waiter = spawn(async move { drop(hold(&waiter, "a").await) });
     // A manager that mistook the server for a pooler would not listen.
-    let listening = "SELECT count(*) FROM pg_stat_activity WHERE query = 'LISTEN distributed_lock'";
+    let listening = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'LISTEN %'";
     eventually("the manager listens", TIMEOUT, async || server.sql(listening) == "1").await;
     drop(guard);
     waiter.await.unwrap();

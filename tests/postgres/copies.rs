@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use lock_runtime::jobs::PreparedJob;
 use lock_runtime::postgres::SCHEMA;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::PostgresServer;
+use lock_test_postgres::{PostgresServer, in_schema};
 use lock_tests::{TIMEOUT, eventually};
 use tokio_postgres::types::Type;
 
@@ -23,7 +23,7 @@ async fn enqueue(server: &PostgresServer, locks: &LockManager, number: u32) {
     let job = PreparedJob::new(send(locks, &Sent::default(), number)).unwrap();
     let client = session(&server.url(), "").await;
     client
-        .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+        .query_typed(&in_schema(PreparedJob::SQL), &[(&job.value(), Type::TEXT)])
         .await
         .unwrap();
 }

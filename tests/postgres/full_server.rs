@@ -5,7 +5,7 @@ use std::future::pending;
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::jobs::JobOutcome;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
+use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase, in_schema};
 use lock_tests::traces::Traces;
 use lock_tests::{Proxy, TIMEOUT, eventually, spawn, until_renewed, within};
 use tokio::time::sleep;
@@ -225,7 +225,7 @@ async fn requests_borrow_a_session_while_their_own_is_silent() {
             full.proxy.freeze_senders_of(&format!(r#""do":"{request}""#));
         }
         assert_works(&full.locks).await;
-        let listens = async || full.proxy.requests_with("LISTEN distributed_lock") > 1 || silent[0] != "renew";
+        let listens = async || full.proxy.requests_with("LISTEN ") > 1 || silent[0] != "renew";
         eventually("the listener has moved too", TIMEOUT, listens).await;
         // A call that may wait returns before its release is confirmed.
         for round in 0..10 {

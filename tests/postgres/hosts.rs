@@ -192,7 +192,7 @@ async fn listener_leaves_former_primary() {
     let worker = locks.worker().state(locks.clone());
     spawn(worker.run_until(std::future::pending::<()>()));
     let listeners = "SELECT count(*) FROM pg_stat_activity
-        WHERE application_name = 'listener' AND query = 'LISTEN distributed_lock'";
+        WHERE application_name = 'listener' AND query LIKE 'LISTEN %'";
     eventually("the manager listens", TIMEOUT, async || old.sql(listeners) == "1").await;
     main.lead_to_port(new.port());
     direct.lead_to_port(new.port());

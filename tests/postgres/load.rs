@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lock_test_postgres::{PostgresServer, TestDatabase};
+use lock_test_postgres::{PostgresServer, TestDatabase, in_schema};
 use lock_tests::{Proxy, TIMEOUT, eventually, spawn};
 
 use crate::support::*;
@@ -109,15 +109,15 @@ async fn batch_gives_same_replies_as_single_requests_without_table_scan() {
             // the machine's load.
             let apply = r#"SELECT regexp_replace(regexp_replace(reply::text, ', "old_snapshot": \w+', ''), '[0-9]{4,}', 'N', 'g')
                 FROM jsonb_array_elements(distributed_lock.apply($1::text::jsonb)) reply"#;
-            let rows = client.query(apply, &[&format!("[{batch}]")]).await.unwrap();
+            let rows = client.query(&in_schema(apply), &[&format!("[{batch}]")]).await.unwrap();
             replies.extend(rows.iter().map(|row| row.get::<_, String>(0)));
         }
         let read = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::bigint, current_setting('synchronous_commit') \
             FROM pg_class WHERE relnamespace = 'distributed_lock'::regnamespace";
-        let read = client.query_one(read, &[]).await.unwrap();
+        let read = client.query_one(&in_schema(read), &[]).await.unwrap();
         let state = "SELECT concat(regexp_replace(current_setting('distributed_lock.messages', true), '[0-9]{16}', 'N'), \
             ARRAY(SELECT (name, token, mode, is_released) FROM distributed_lock.holder WHERE name LIKE 'lock:%' ORDER BY 1))";
-        replies.push(client.query_one(state, &[]).await.unwrap().get(0));
+        replies.push(client.query_one(&in_schema(state), &[]).await.unwrap().get(0));
         client.batch_execute("ROLLBACK").await.unwrap();
         (replies, read.get::<_, i64>(0), read.get::<_, String>(1))
     };

@@ -25,6 +25,7 @@ mod outages;
 mod prepared_jobs;
 mod privileges;
 mod schema;
+mod schema_names;
 mod schema_repair;
 mod sessions;
 mod statement_proxy;

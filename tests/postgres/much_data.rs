@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::jobs::JobState;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::{PostgresServer, TestDatabase};
+use lock_test_postgres::{PostgresServer, TestDatabase, in_schema};
 use lock_tests::{TIMEOUT, eventually, poll_until};
 
 use crate::support::*;
@@ -190,7 +190,7 @@ async fn list_of_waiting_jobs_reads_each_of_them_once() {
     let mut listed = 0;
     let mut cursor: Option<String> = None;
     loop {
-        let row = client.query_one(page, &[&cursor]).await.unwrap();
+        let row = client.query_one(&in_schema(page), &[&cursor]).await.unwrap();
         listed += row.get::<_, i32>(0);
         cursor = row.get(1);
         if cursor.is_none() {

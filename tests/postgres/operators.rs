@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lock_runtime::jobs::{JobOutcome, Outcome};
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::PostgresServer;
+use lock_test_postgres::{PostgresServer, in_schema};
 use lock_tests::{Fixture, Proxy, TIMEOUT, eventually, spawn, within};
 use tokio::sync::Semaphore;
 
@@ -147,7 +147,7 @@ async fn running_job_keeps_lease_while_its_row_is_locked() {
     .await;
     // Expire jobs, as the next poll of any worker would.
     let poll = "ROLLBACK; SET search_path = distributed_lock; SELECT expire_jobs('{}', 'lock:', now())";
-    operator.batch_execute(poll).await.unwrap();
+    operator.batch_execute(&in_schema(poll)).await.unwrap();
     assert_eq!(job("state, stalls"), "running|0");
     gate.add_permits(1);
     until_done(locks, job_id).await;

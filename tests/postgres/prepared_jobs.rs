@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use lock_runtime::jobs::{Cancellation, JobId, JobOutcome, PreparedJob};
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::in_schema;
 use lock_tests::{Fixture, TIMEOUT, within};
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
@@ -23,7 +24,7 @@ async fn enqueue(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, JobId) 
     let transaction = session(fixture.url(), "BEGIN ISOLATION LEVEL SERIALIZABLE").await;
     let job = PreparedJob::new(send(fixture.manager(), sent, 1, text.to_owned())).unwrap();
     transaction
-        .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+        .query_typed(&in_schema(PreparedJob::SQL), &[(&job.value(), Type::TEXT)])
         .await
         .unwrap();
     (transaction, job.id())
@@ -150,7 +151,7 @@ async fn prepared_job_runs_at_its_time() {
         let client = session(fixture.url(), "SELECT").await;
         let run = async |job: &PreparedJob| {
             client
-                .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+                .query_typed(&in_schema(PreparedJob::SQL), &[(&job.value(), Type::TEXT)])
                 .await
         };
         let refused = run(&prepare("never").delay(Duration::MAX)).await.unwrap_err();
@@ -185,7 +186,7 @@ async fn statement_refuses_time_for_function_with_coalesce() {
     let job = || PreparedJob::new(rebuild(fixture.manager())).unwrap();
     let run = async |job: PreparedJob| {
         client
-            .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+            .query_typed(&in_schema(PreparedJob::SQL), &[(&job.value(), Type::TEXT)])
             .await
     };
     run(job()).await.unwrap();
@@ -213,7 +214,7 @@ async fn enqueue_behind_overdue_job_of_transaction_wakes_worker() {
         let job = PreparedJob::new(send(locks, &sent, 1, "first".to_owned())).unwrap();
         let (job, client) = (job.delay(SECOND / 10), session(fixture.url(), "").await);
         client
-            .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+            .query_typed(&in_schema(PreparedJob::SQL), &[(&job.value(), Type::TEXT)])
             .await
             .unwrap();
         tokio::time::sleep(SECOND / 5).await;
@@ -233,7 +234,7 @@ async fn poll_admits_no_more_jobs_of_burst_than_it_can_lease() {
         let job = PreparedJob::new(send(locks, &sent, id, String::new())).unwrap();
         let job = if id % 2 == 0 { job.delay(SECOND / 100) } else { job };
         client
-            .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+            .query_typed(&in_schema(PreparedJob::SQL), &[(&job.value(), Type::TEXT)])
             .await
             .unwrap();
     }
@@ -257,7 +258,7 @@ async fn many_jobs_of_one_key_hold_up_no_other_key() {
             let jobs: Vec<_> = std::iter::repeat_with(|| prepare().delay(delay)).take(count).collect();
             let values: Vec<_> = jobs.iter().map(PreparedJob::value).collect();
             client
-                .query_typed(PreparedJob::SQL_ALL, &[(&values, Type::TEXT_ARRAY)])
+                .query_typed(&in_schema(PreparedJob::SQL_ALL), &[(&values, Type::TEXT_ARRAY)])
                 .await
                 .unwrap();
             firsts.push(jobs[0].id().to_string());
@@ -271,7 +272,7 @@ async fn many_jobs_of_one_key_hold_up_no_other_key() {
         let poll = "SELECT FROM distributed_lock.apply(jsonb_build_array(jsonb_build_object(
             'do', 'lease', 'namespace', 'lock:', 'lease_ms', 600000, 'max_bytes', 100000,
             'tokens', ARRAY(SELECT gen_random_uuid() FROM generate_series(1, 5)))))";
-        client.batch_execute(poll).await.unwrap();
+        client.batch_execute(&in_schema(poll)).await.unwrap();
         let running = "SELECT id FROM distributed_lock.job WHERE state = 'running' ORDER BY key";
         assert_eq!(sql(&fixture, running), firsts.join("\n"));
         let counts = queue.counts().await.unwrap();
@@ -292,7 +293,7 @@ async fn array_of_jobs_runs_in_its_order_only_if_it_commits() {
             let transaction = session(fixture.url(), "BEGIN").await;
             for values in [&values[..], &[]] {
                 transaction
-                    .query_typed(PreparedJob::SQL_ALL, &[(&values, Type::TEXT_ARRAY)])
+                    .query_typed(&in_schema(PreparedJob::SQL_ALL), &[(&values, Type::TEXT_ARRAY)])
                     .await
                     .unwrap();
             }
@@ -319,7 +320,7 @@ async fn delayed_job_overtakes_no_earlier_job_of_its_array() {
     let values: Vec<_> = jobs.iter().map(PreparedJob::value).collect();
     let client = session(fixture.url(), "").await;
     client
-        .query_typed(PreparedJob::SQL_ALL, &[(&values, Type::TEXT_ARRAY)])
+        .query_typed(&in_schema(PreparedJob::SQL_ALL), &[(&values, Type::TEXT_ARRAY)])
         .await
         .unwrap();
     let last = fixture

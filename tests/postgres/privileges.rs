@@ -3,7 +3,7 @@
 use lock_runtime::jobs::{JobOutcome, PreparedJob};
 use lock_runtime::postgres::SCHEMA;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::{PostgresServer, TestDatabase};
+use lock_test_postgres::{PostgresServer, TestDatabase, in_schema};
 use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, eventually, poll_until, until_renewed, within};
 use tokio_postgres::types::Type;
@@ -59,7 +59,7 @@ async fn use_everything(url: &str) {
     tie(&transaction, guard.lease()).await.unwrap();
     let job = PreparedJob::new(job(&locks)).unwrap();
     let enqueued = transaction
-        .query_typed(PreparedJob::SQL, &[(&job.value(), Type::TEXT)])
+        .query_typed(&in_schema(PreparedJob::SQL), &[(&job.value(), Type::TEXT)])
         .await;
     enqueued.unwrap();
     guard.release().await.unwrap();

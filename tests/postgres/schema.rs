@@ -2,7 +2,7 @@
 
 use lock_runtime::LockManager;
 use lock_runtime::postgres::SCHEMA;
-use lock_test_postgres::TestDatabase;
+use lock_test_postgres::{TestDatabase, in_schema};
 use lock_tests::{TIMEOUT, eventually};
 
 use crate::support::*;
@@ -80,7 +80,7 @@ async fn newer_schema_is_used_if_compatible_and_never_downgraded() {
             &LockManager::connect(fixture.url()).await.unwrap_err(),
             "update lock-runtime",
         );
-        let by_hand = owner.batch_execute(SCHEMA).await.unwrap_err();
+        let by_hand = owner.batch_execute(&in_schema(SCHEMA)).await.unwrap_err();
         assert_says(&by_hand.as_db_error().unwrap().message(), "newer than this script");
     })
     .await;
@@ -142,7 +142,7 @@ async fn name_that_is_too_long_for_notification_fails_no_batch() {
         r#"{{"do":"write_record","names":["{name}"],"kind":"attempt","number":1,"text":"","retention_ms":1000,"ends_run":true}}"#
     );
     let batch = format!("CALL distributed_lock.run('[{request}]', 7)");
-    client.batch_execute(&batch).await.unwrap();
+    client.batch_execute(&in_schema(&batch)).await.unwrap();
 }
 
 #[tokio::test]
@@ -169,7 +169,7 @@ async fn running_manager_does_not_create_schema_that_has_gone() {
         // The first calls meet the sessions that were open.
         eventually("a login finds the schema gone", TIMEOUT, async || {
             let error = locks.lock("b").try_acquire().await.unwrap_err().to_string();
-            error.contains("is gone") && error.contains("postgres::SCHEMA")
+            error.contains("is gone") && error.contains(&in_schema("postgres::SCHEMA`"))
         })
         .await;
         assert_eq!(sql(&fixture, "SELECT to_regnamespace('distributed_lock')"), "");

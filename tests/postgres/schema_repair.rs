@@ -3,7 +3,7 @@
 use lock_runtime::jobs::JobOutcome;
 use lock_runtime::postgres::SCHEMA;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::{PostgresServer, TestDatabase};
+use lock_test_postgres::{PostgresServer, TestDatabase, in_schema};
 use lock_tests::traces::Traces;
 use lock_tests::{TIMEOUT, eventually, spawn, within};
 
@@ -64,7 +64,10 @@ async fn script_restores_each_object_with_its_owner_and_permissions() {
         superuser.batch_execute(permissions).await.unwrap();
         let fresh = catalog().await;
         for drop in drops.lines() {
-            superuser.batch_execute(&format!("{drop}; {SCHEMA}")).await.unwrap();
+            superuser
+                .batch_execute(&in_schema(&format!("{drop}; {SCHEMA}")))
+                .await
+                .unwrap();
             assert_eq!(catalog().await, fresh, "{drop}");
         }
     }
@@ -112,7 +115,7 @@ async fn running_manager_names_missing_table_and_works_after_script() {
     let enqueued = locks.queue().enqueue(job(&locks, 1)).await;
     for error in [pay(&locks, 1).await.unwrap_err(), enqueued.unwrap_err()] {
         assert_says(&error, "\"expiring_value\"");
-        assert_says(&error, "postgres::SCHEMA");
+        assert_says(&error, "postgres::SCHEMA`");
     }
     database.sql(SCHEMA);
     assert_eq!(pay(&locks, 2).await.unwrap(), 2);
@@ -127,7 +130,7 @@ async fn role_that_cannot_repair_gets_warning_and_its_locks() {
     let locks = connect(&server.url().replace("shop@", "limited@")).await;
     assert!(traces.warnings("could not be created")[0].fields.say("job, "));
     hold(&locks, "a").await.release().await.unwrap();
-    assert_says(&locks.queue().counts().await.unwrap_err(), "postgres::SCHEMA");
+    assert_says(&locks.queue().counts().await.unwrap_err(), "postgres::SCHEMA`");
 }
 
 #[tokio::test]
@@ -182,7 +185,7 @@ async fn install_under_publication_is_refused_and_its_advice_keeps_replication_r
     ));
     let error = LockManager::connect(primary.url()).await.unwrap_err();
     assert_says(&error, "`reporting`");
-    assert_says(&error, "postgres::SCHEMA");
+    assert_says(&error, "postgres::SCHEMA`");
     let lazy = LockManager::connect_lazy(primary.url()).unwrap();
     assert_says(&pay(&lazy, 1).await.unwrap_err(), "`reporting`");
     assert_eq!(primary.sql("SELECT to_regnamespace('distributed_lock')"), "");
@@ -222,7 +225,7 @@ async fn connect_builds_no_index_on_table_that_exists_and_warns() {
         assert_eq!(warnings.len(), earlier + 1, "{change}");
         hold(&locks, "a").await.release().await.unwrap();
     }
-    owner.batch_execute(SCHEMA).await.unwrap();
+    owner.batch_execute(&in_schema(SCHEMA)).await.unwrap();
     assert_eq!(database.sql(CATALOG), fresh);
 }
 
@@ -233,7 +236,7 @@ async fn errors_say_how_to_restore_primary_key_and_column() {
     database.sql("ALTER TABLE distributed_lock.namespace DROP CONSTRAINT namespace_pkey");
     let error = LockManager::connect(database.url()).await.unwrap_err();
     assert_says(&error, "run the SQL in `lock_runtime::postgres::SCHEMA`");
-    owner.batch_execute(SCHEMA).await.unwrap();
+    owner.batch_execute(&in_schema(SCHEMA)).await.unwrap();
 
     database.sql("ALTER TABLE distributed_lock.job DROP attempts");
     let builder = LockManager::builder().url(database.url());
@@ -251,7 +254,10 @@ async fn role_is_told_of_missing_version_and_can_lock_after_all_relations_are_re
     let url = server.url().replace("shop@", "limited@");
     server.sql("DROP TABLE distributed_lock.version");
     let error = LockManager::connect(&url).await.unwrap_err().to_string();
-    assert!(error.contains("`version`") && error.contains("SCHEMA"), "{error}");
+    assert!(
+        error.contains("`version`") && error.contains(&in_schema("postgres::SCHEMA`")),
+        "{error}"
+    );
     server.sql(
         "SET search_path = distributed_lock; DROP SEQUENCE fence, job_position;
         DROP TABLE namespace, holder, waiter, horizon, expiring_value, job CASCADE",

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
+use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase, in_schema};
 use lock_tests::{Proxy, TIMEOUT, eventually, until_renewed, within};
 use tokio::time::sleep;
 
@@ -66,7 +66,7 @@ async fn error_that_names_another_statement_closes_session() {
     let locks = connect(&url_through(&proxy, &database)).await;
     let application = session(&url_through(&proxy, &database), "").await;
     let fails = r#"CALL distributed_lock.run('[{"do": "sweep", "from": "no time"}]', 7)"#;
-    application.batch_execute(fails).await.unwrap_err();
+    application.batch_execute(&in_schema(fails)).await.unwrap_err();
     proxy.replace_reply_to("lock:a", proxy.reply_to("no time"));
     let _guard = hold(&locks, "a").await;
     proxy.until_misled_session_is_closed().await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::postgres::Tie;
 use lock_runtime::{Lease, LockGuard, LockManager};
-use lock_test_postgres::{PgBouncer, PostgresServer};
+use lock_test_postgres::{PgBouncer, PostgresServer, in_schema};
 use lock_tests::{Fixture, TIMEOUT, eventually, spawn};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, NoTls};
@@ -54,7 +54,7 @@ pub(crate) async fn until_waiting(locks: &LockManager, key: &str, count: u64) {
 pub(crate) async fn session(url: &str, statements: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
     spawn(connection);
-    client.batch_execute(statements).await.unwrap();
+    client.batch_execute(&in_schema(statements)).await.unwrap();
     client
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn tie(transaction: &Client, lease: &Lease) -> Result<(), Error
 
 pub(crate) async fn run_tie(transaction: &Client, tie: &Tie) -> Result<(), Error> {
     transaction
-        .query_typed(Tie::SQL, &[(&tie.value(), Type::TEXT)])
+        .query_typed(&in_schema(Tie::SQL), &[(&tie.value(), Type::TEXT)])
         .await
         .map(drop)
 }
@@ -76,7 +76,7 @@ pub(crate) fn sql(fixture: &Fixture, statements: &str) -> String {
 #[track_caller]
 pub(crate) fn assert_says(error: &impl ToString, text: &str) {
     assert!(
-        error.to_string().contains(text),
+        error.to_string().contains(&in_schema(text)),
         "no {text:?} in: {:.600}",
         error.to_string()
     );

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::postgres::Tie;
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::in_schema;
 use lock_tests::{Fixture, TIMEOUT, Topology, eventually};
 use tokio_postgres::Client;
 
@@ -75,7 +76,7 @@ async fn result_is_cached_only_if_open_transaction_later_commits() {
         for (end, is_stored) in [("ROLLBACK", false), ("COMMIT", true)] {
             pay(locks, 5, &client, "", Some(RECEIPT)).await.unwrap();
             assert!(is_taken(fixture.another_manager(), "payment").await);
-            client.batch_execute(end).await.unwrap();
+            client.batch_execute(&in_schema(end)).await.unwrap();
             assert_eq!(locks.forget("payment").await.unwrap(), is_stored);
         }
     })

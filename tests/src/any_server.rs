@@ -409,7 +409,7 @@ impl Server for PostgresServer {
 fn rows(server: &PostgresServer, query: &str) -> Vec<String> {
     match server.try_sql(query) {
         Ok(rows) => rows.lines().map(str::to_owned).collect(),
-        Err(error) if error.contains(r#"relation "distributed_lock."#) => Vec::new(),
+        Err(error) if error.contains(&lock_test_postgres::in_schema(r#"relation "distributed_lock."#)) => Vec::new(),
         Err(error) => panic!("{query}: {error}"),
     }
 }

@@ -71,6 +71,7 @@ const EACH_NIGHT: &[Step] = &[
     ("payments", |shell| fault_runs::payments(shell, 300)),
     ("pgpool", integrations::behind_pgpool),
     ("pgbouncer", test::behind_pgbouncer),
+    ("another schema", test::in_another_schema),
     ("smallest ACL", test::with_smallest_acl),
     ("server valkey-9.1", |shell| test::run_on(shell, "valkey-9.1")),
     ("server redis-8.8", |shell| test::run_on(shell, "redis-8.8")),

@@ -99,7 +99,7 @@ pub(crate) fn with_each_sqlx(shell: &Shell) -> Result<()> {
 }
 
 /// Runs `command` with a PostgreSQL server in `DATABASE_URL`, which `#[sqlx::test]` needs.
-fn with_database(shell: &Shell, command: &mut Command) -> Result<()> {
+pub(crate) fn with_database(shell: &Shell, command: &mut Command) -> Result<()> {
     packages::missing(
         shell,
         &[packages::POSTGRES, packages::PGBOUNCER, packages::REDIS].concat(),

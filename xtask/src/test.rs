@@ -277,6 +277,31 @@ pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
     shell.run(command.arg("--").args(skipped.iter().flat_map(|test| ["--skip", test])))
 }
 
+/// Runs the suites for PostgreSQL, jobs and the CLI, and those with sqlx, with another schema than
+/// the default.
+///
+/// # Errors
+/// When a program is missing, or anything fails.
+pub(crate) fn in_another_schema(shell: &Shell) -> Result<()> {
+    // These are about the default name, or about the settings that carry the other one.
+    let skipped = [
+        ON_REDIS,
+        "schema_names::",
+        "like_psql::",
+        "page::",
+        "shop::",
+        "schema_is_named_by",
+    ];
+    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
+    let environment = lock_test_postgres::schema_environment("own_locks");
+    let mut command = heavy_test_runner(shell);
+    command.envs(environment.clone()).env("LOCK_TESTS_BACKENDS", "postgres");
+    command.args(["--test=postgres", "--test=jobs", "--test=cli", "--"]);
+    let suites = with_postgres(shell, command.args(skipped.iter().flat_map(|test| ["--skip", test])));
+    let mut ties = crate::integrations::cargo(shell, "test --locked --no-fail-fast --test services");
+    suites.and(crate::integrations::with_database(shell, ties.envs(environment)))
+}
+
 /// Runs the backend suites on Redis, as a user with only the permissions that the guide lists.
 ///
 /// # Errors

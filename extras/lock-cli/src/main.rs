@@ -32,7 +32,6 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use lock_runtime::LockError;
 use lock_runtime::jobs::JobId;
-use lock_runtime::postgres::SCHEMA;
 
 use crate::job_arguments::JobArguments;
 use crate::server::ServerArgs;
@@ -240,7 +239,8 @@ async fn operate(server: ServerArgs, command: OperatorCommand, json: bool) -> Re
     if server.is_mysql() && !command.works_on_mysql() {
         return Err(mysql::unsupported_command());
     }
-    let server = server.connect();
+    let address = server;
+    let server = address.connect();
     match command {
         OperatorCommand::List { prefix, older_than } => holders::list(&server.await?, &prefix, older_than, json).await,
         OperatorCommand::Show { key, value, arguments } => {
@@ -261,7 +261,7 @@ async fn operate(server: ServerArgs, command: OperatorCommand, json: bool) -> Re
             Some(ScheduleChange::Retry { key }) => schedules::retry(&server.await?, &key, json).await,
         },
         OperatorCommand::Schema => {
-            io::stdout().write_all(SCHEMA.as_bytes())?;
+            io::stdout().write_all(address.schema_sql()?.as_bytes())?;
             Ok(Exit::Success)
         }
         OperatorCommand::Serve { port, allow_changes } => serve::run(server.await?, port, allow_changes).await,

@@ -2,7 +2,7 @@
 
 /// The query parameters that identify the server and the database. All others are omitted, because
 /// they may be secret.
-const ADDRESS_PARAMETERS: [&str; 6] = ["service", "host", "hostaddr", "port", "dbname", "db"];
+const ADDRESS_PARAMETERS: [&str; 7] = ["service", "host", "hostaddr", "port", "dbname", "db", "lock_schema"];
 
 /// Returns `url` without its user, its password and most of its query. Pass only a URL that the CLI
 /// has connected to, because the credentials of a malformed URL may not be recognized.

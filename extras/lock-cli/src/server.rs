@@ -9,7 +9,7 @@ use std::{env, fmt};
 use clap::Args;
 use futures_util::stream::{BoxStream, TryStreamExt};
 use lock_runtime::admin::{self, Namespaces, RESERVED_PREFIX, Search, SearchPage};
-use lock_runtime::{Key, LockError, LockManager, LockManagerBuilder};
+use lock_runtime::{Key, LockError, LockManager, LockManagerBuilder, postgres};
 
 use crate::held::Held;
 use crate::{CliError, mysql, redacted_url};
@@ -33,6 +33,9 @@ pub(crate) struct ServerArgs {
     /// several match; lock: for `run` and on MySQL)
     #[arg(long, global = true)]
     namespace: Option<String>,
+    /// The PostgreSQL schema of the locks (default: `lock_schema` in the URL, or distributed_lock)
+    #[arg(long, global = true, value_name = "NAME")]
+    schema: Option<String>,
 }
 
 /// The server that a command works on, and the namespace if the operator specified one.
@@ -60,7 +63,7 @@ pub(crate) struct Found {
 
 impl ServerArgs {
     /// Connects as an operator, to the server given by the arguments or the environment.
-    pub(crate) async fn connect(self) -> Result<Server, CliError> {
+    pub(crate) async fn connect(&self) -> Result<Server, CliError> {
         let first = admin::connect(self.operator_builder().await?, &user()).await?;
         let url = redacted_url::of(&self.url()?, variable);
         let default = self.is_mysql().then(|| DEFAULT_NAMESPACE.to_owned());
@@ -94,11 +97,14 @@ impl ServerArgs {
     }
 
     async fn builder_for(&self, url: String) -> Result<LockManagerBuilder, CliError> {
-        let builder = if mysql::is_url(&url) {
+        let mut builder = if mysql::is_url(&url) {
             mysql::builder(&url).await?
         } else {
             LockManager::builder().url(url)
         };
+        if let Some(schema) = &self.schema {
+            builder = builder.schema(schema);
+        }
         Ok(builder.namespace(self.namespace().as_deref().unwrap_or(DEFAULT_NAMESPACE)))
     }
 
@@ -126,6 +132,17 @@ impl ServerArgs {
         };
         let _incomplete = tokio::time::timeout(SEARCH_TIMEOUT, search).await;
         found
+    }
+
+    /// Returns the SQL of the schema that the other commands would use.
+    pub(crate) fn schema_sql(&self) -> Result<String, CliError> {
+        let url = self.url().unwrap_or_default();
+        let (_, query) = url.split_once('?').unwrap_or_default();
+        let of_url = query.rsplit('&').find_map(|pair| pair.strip_prefix("lock_schema="));
+        match self.schema.as_deref().or(of_url) {
+            Some(name) => Ok(postgres::schema(name)?),
+            None => Ok(postgres::SCHEMA.to_owned()),
+        }
     }
 
     pub(crate) fn is_mysql(&self) -> bool {

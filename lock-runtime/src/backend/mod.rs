@@ -33,6 +33,8 @@ mod requests;
 pub(crate) mod result_record;
 #[cfg(feature = "once")]
 mod results;
+#[cfg(feature = "postgres")]
+pub(crate) mod schema_name;
 mod subscription;
 #[cfg(test)]
 mod tests;
@@ -219,8 +221,9 @@ pub(crate) struct Capabilities {
     pub(crate) records: Option<Arc<dyn RecordBackend>>,
     /// True if a lock can have several holders.
     pub(crate) has_shared_holders: bool,
-    /// True if locks and jobs can be used in the application's database transactions.
-    pub(crate) has_transactions: bool,
+    /// Where the locks and jobs are, if the application's transactions can use them.
+    #[cfg(feature = "postgres")]
+    pub(crate) schema: Option<schema_name::SchemaName>,
     /// True if a lease is limited to one key, because fencing tokens are not ordered across keys.
     pub(crate) has_single_keys_only: bool,
     /// The maximum number of keys in one call. `None` means no limit.

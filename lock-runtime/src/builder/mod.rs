@@ -231,6 +231,26 @@ impl LockManagerBuilder {
         self
     }
 
+    /// Sets the PostgreSQL schema that has the locks, results and jobs. Default:
+    /// `distributed_lock`, or the URL's parameter `lock_schema`. A pool of sqlx does not pass that
+    /// parameter on.
+    ///
+    /// Managers with different schemas share nothing, so **they do not exclude each other**. The
+    /// schema must have no objects of yours. Its name has up to 63 lower-case ASCII letters, digits
+    /// and underscores. It must not be `public`, or begin with `pg_` or a digit.
+    ///
+    /// ```
+    /// use lock_runtime::LockManager;
+    ///
+    /// let locks = LockManager::builder().url("postgres://shop@db/shop").schema("shop_locks").connect_lazy()?;
+    /// # Ok::<(), lock_runtime::LockError>(())
+    /// ```
+    #[cfg(feature = "postgres")]
+    pub fn schema(mut self, name: impl Into<String>) -> Self {
+        self.settings.schema = Some(name.into());
+        self
+    }
+
     /// Sets the certificates for `rediss://` and `postgres://`. Default: the certificate
     /// authorities that the system trusts.
     ///

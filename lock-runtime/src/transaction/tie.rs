@@ -9,6 +9,7 @@ use serde_json::value::RawValue;
 use crate::backend::postgres::client::json;
 use crate::backend::postgres::client::requests::StoreResult;
 use crate::backend::result_record::PendingResult;
+use crate::backend::schema_name::SchemaName;
 use crate::encoding::{Exceeded, encode};
 use crate::error::LockError;
 use crate::hold::nesting::current;
@@ -30,6 +31,11 @@ pub struct Tie {
     pub(super) lease: Lease,
     /// The tied leases from the top down, each with the fencing token in its row on the server.
     rows: Vec<(Lease, u64)>,
+    #[cfg_attr(
+        not(feature = "__sqlx"),
+        expect(dead_code, reason = "only `TiedTransaction` reads it")
+    )]
+    pub(super) schema: SchemaName,
 }
 
 impl Tie {
@@ -44,6 +50,22 @@ impl Tie {
     /// The SQLSTATE with which storing a result fails if the key already has one, so that the work
     /// is done. Here too, the stricter isolation levels can report `40001` first.
     pub const ALREADY_DONE: &str = "DL002";
+
+    /// Returns [`SQL`](Self::SQL) for a manager with this
+    /// [`schema`](crate::LockManagerBuilder::schema).
+    ///
+    /// ```
+    /// let sql = lock_runtime::postgres::Tie::sql("shop_locks")?;
+    /// assert!(sql.starts_with("CALL \"shop_locks\".tie("));
+    /// # Ok::<(), lock_runtime::LockError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if a manager would refuse the name.
+    pub fn sql(schema: &str) -> Result<String, LockError> {
+        Ok(SchemaName::new(schema)?.fill(Self::SQL).into_owned())
+    }
 
     /// Returns the tie for the lease of the enclosing locked body. Shorthand for [`current`]
     /// followed by [`Lease::tie`].
@@ -219,8 +241,8 @@ impl Lease {
     /// the server checks the lease when you run [`Tie::SQL`].
     ///
     /// If the lease's function has several attributes, the tie covers all of its leases on
-    /// PostgreSQL, which must be in one database. It does not cover those of the function's
-    /// callers.
+    /// PostgreSQL, which must be in one database and schema. It does not cover those of the
+    /// function's callers.
     ///
     /// ```
     /// use lock_runtime::postgres::Tie;
@@ -233,10 +255,17 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
+    /// - [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
+    /// - [`LockError::InvalidOption`] if the leases are in different schemas.
     pub fn tie(&self) -> Result<Tie, LockError> {
         let main = self.on_postgres().next_back().unwrap_or(self);
-        main.inner().context.capabilities.require_transactions(main.key())?;
+        let schema = main.inner().context.capabilities.require_transactions(main.key())?;
+        let is_elsewhere = |lease: &&Lease| lease.inner().context.capabilities.schema.as_ref() != Some(schema);
+        if let Some(other) = self.on_postgres().find(is_elsewhere) {
+            let reason = "this function's locks are in different schemas; give all its attributes a manager with the \
+                same `schema`";
+            return Err(LockError::invalid_option(Some(other.key()), "tie", reason));
+        }
         let rows: Vec<_> = self
             .on_postgres()
             .map(|lease| (lease.clone(), lease.inner().begin_tie().get()))
@@ -246,6 +275,7 @@ impl Lease {
             value,
             lease: self.clone(),
             rows,
+            schema: schema.clone(),
         })
     }
 }

@@ -5,16 +5,17 @@ use lock_runtime::distributed_lock;
 use lock_runtime::postgres::TiedTransaction;
 
 use crate::support::Bank;
+use lock_test_postgres::in_schema;
 
 #[distributed_lock(key = "order", reentrant, manager = bank.locks)]
 #[distributed_lock(key = "account", reentrant, manager = bank.locks)]
 async fn pay_after_takeover(bank: &Bank, lost: &str, by_hand: bool) -> Result<(), Error> {
     // Only the server knows of this loss.
-    let takeover = sqlx::query("DELETE FROM distributed_lock.holder WHERE name = 'lock:' || $1");
+    let takeover = sqlx::query(&*in_schema("DELETE FROM distributed_lock.holder WHERE name = 'lock:' || $1").leak());
     takeover.bind(lost).execute(&bank.pool).await?;
     if by_hand {
         let mut tx = bank.pool.begin().await?;
-        sqlx::query(lock_runtime::postgres::Tie::SQL)
+        sqlx::query(&*in_schema(lock_runtime::postgres::Tie::SQL).leak())
             .bind(lock_runtime::postgres::Tie::current()?.value())
             .execute(&mut *tx)
             .await?;

@@ -7,6 +7,7 @@ use accounts::Error;
 use lock_runtime::jobs::{IntoJob, JobId, JobOutcome, JobState, PreparedJob};
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockManager, distributed_lock};
+use lock_test_postgres::in_schema;
 use lock_tests::within;
 use sqlx::PgPool;
 
@@ -148,7 +149,7 @@ async fn missing_table_is_named_with_its_cure() {
     bank.server.sql("DROP TABLE distributed_lock.job CASCADE");
     let error = enqueue_without_commit(&tenant).await.unwrap().unwrap_err().to_string();
     assert!(
-        error.contains("distributed_lock.job") && error.contains("SCHEMA"),
+        error.contains(&in_schema("distributed_lock.job")) && error.contains(&in_schema("postgres::SCHEMA`")),
         "{error}"
     );
 }
@@ -190,4 +191,33 @@ async fn list_of_several_batches_is_stored_only_by_its_commit() {
         "{}",
         last.arguments()
     );
+}
+
+#[tokio::test]
+async fn tie_and_job_follow_the_schema_of_the_lease() {
+    let bank = Bank::open().await;
+    let builder = LockManager::builder().sqlx_pool(&bank.pool).schema("order");
+    let tenant = Tenant {
+        locks: builder.connect().await.unwrap(),
+        pool: bank.pool.clone(),
+    };
+    let job_id = commit_job(&tenant, send_mail(&SentAt::new())).await.unwrap().unwrap();
+    assert_eq!(bank.locks.queue().counts().await.unwrap().due, 0);
+    assert!(run_job(&tenant.locks, job_id).await.is_some());
+
+    let list = tenant.locks.lock("order").fingerprint(()).run_once(HOUR, async {
+        let mut tx = TiedTransaction::begin(&bank.pool).await?;
+        let ids = tx
+            .enqueue_all([&tenant.locks, &bank.locks, &tenant.locks].map(audit))
+            .await?;
+        tx.commit_with(ids.len()).await
+    });
+    assert_eq!(list.await.unwrap().unwrap(), 3);
+    assert_eq!(bank.locks.queue().counts().await.unwrap().due, 1);
+    assert_eq!(tenant.locks.queue().counts().await.unwrap().due, 2);
+
+    let _default = bank.locks.set_default();
+    let foreign = PreparedJob::new(send_mail(&SentAt::new())).unwrap();
+    let error = commit_job(&tenant, foreign).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("the job is in the schema"), "{error}");
 }

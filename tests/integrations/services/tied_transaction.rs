@@ -7,7 +7,7 @@ use accounts::{Error, book, pay};
 use lock_runtime::postgres::Tie;
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockError, LockManager, current};
-use lock_test_postgres::{PgBouncer, PostgresServer};
+use lock_test_postgres::{PgBouncer, PostgresServer, in_schema};
 use lock_tests::{Proxy, eventually, poll_until, within};
 use sqlx::{Executor, PgPool};
 
@@ -196,7 +196,7 @@ async fn committed_result_notifies_all_waiting_processes() {
             poll_until(&mut call, bank.until(&waits)).await;
             others.push(call);
         }
-        listener.listen("distributed_lock").await.unwrap();
+        listener.listen(&in_schema("distributed_lock")).await.unwrap();
         drop(blocker);
         for _ in &others {
             within(SOON, "a notification", listener.recv()).await.unwrap();
@@ -558,7 +558,10 @@ async fn commit_is_accepted_where_no_result_of_its_database_is_missing() {
     let body = async {
         let mut tx = booked(&bank.pool).await;
         let by_hand = Tie::current().unwrap().with_result(&()).unwrap();
-        sqlx::query(Tie::SQL).bind(by_hand.value()).execute(&mut *tx).await?;
+        sqlx::query(&*in_schema(Tie::SQL).leak())
+            .bind(by_hand.value())
+            .execute(&mut *tx)
+            .await?;
         tx.commit().await
     };
     bank.locks

@@ -133,3 +133,26 @@ async fn retry_of_schedule_ignores_namespace_whose_tick_has_succeeded() {
     assert_eq!(run(&server.url(), &["schedules", "retry", "report"]).code, 0);
     assert!(!has_failed_tick(&failing).await);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn schema_is_named_by_the_option_or_the_url() {
+    let database = lock_test_postgres::TestDatabase::new();
+    let url = database.url();
+    let with_parameter = format!("{url}?lock_schema=order");
+    let sql = run(&url, &["--schema", "order", "schema"]).output;
+    assert_eq!(run(&with_parameter, &["schema"]).output, sql);
+    let missing = run(&url, &["list", "--schema", "order"]);
+    assert!(missing.errors.contains("the schema `order` is missing"), "{missing:?}");
+    database.sql(&format!("SET ROLE shop; {sql}"));
+
+    let locks = LockManager::connect(&with_parameter).await.unwrap();
+    let _held = locks.lock("job").acquire().await.unwrap();
+    for listed in [
+        run(&url, &["list", "--schema", "order"]),
+        run(&with_parameter, &["list"]),
+    ] {
+        assert!(listed.output.contains("job"), "{listed:?}");
+    }
+    assert_eq!(run(&url, &["run", "--schema", "order", "job", "--", "true"]).code, 75);
+    assert_eq!(run(&url, &["schema", "--schema", "Order"]).code, 2);
+}

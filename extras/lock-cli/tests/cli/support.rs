@@ -7,6 +7,7 @@ use std::time::Duration;
 use lock_runtime::jobs::{JobId, JobState, Outcome};
 use lock_runtime::postgres::Tie;
 use lock_runtime::{Election, Lease, LockError, LockManager, distributed_lock};
+use lock_test_postgres::in_schema;
 use lock_tests::{RedisServer, TIMEOUT, eventually, process, spawn, within};
 use tokio::task::JoinHandle;
 use tokio_postgres::types::Type;
@@ -99,7 +100,7 @@ pub(crate) async fn tied_transaction(url: &str, lease: &Lease) -> (Client, i32) 
     client.batch_execute("BEGIN").await.unwrap();
     let tie = lease.tie().unwrap();
     client
-        .query_typed(Tie::SQL, &[(&tie.value(), Type::TEXT)])
+        .query_typed(&in_schema(Tie::SQL), &[(&tie.value(), Type::TEXT)])
         .await
         .unwrap();
     let row = client.query_typed_one("SELECT pg_backend_pid()", &[]).await.unwrap();

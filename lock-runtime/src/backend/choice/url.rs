@@ -105,9 +105,14 @@ pub(crate) fn open(
         #[cfg(feature = "__sqlx")]
         BackendAddress::SqlxPool(_) => true,
     };
-    if settings.notifications_url.is_some() && !is_postgres {
-        let reason = "only a `postgres://` backend supports this option; leave it out";
-        return Err(LockError::invalid_option(None, "notifications_url", reason));
+    for (option, value) in [
+        ("notifications_url", &settings.notifications_url),
+        ("schema", &settings.schema),
+    ] {
+        if value.is_some() && !is_postgres {
+            let reason = "only a `postgres://` backend supports this option; leave it out";
+            return Err(LockError::invalid_option(None, option, reason));
+        }
     }
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,

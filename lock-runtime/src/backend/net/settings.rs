@@ -23,6 +23,8 @@ pub(crate) struct BackendSettings {
     pub(crate) credentials: Option<Credentials>,
     /// A PostgreSQL URL that bypasses the connection pooler, used to listen for releases.
     pub(crate) notifications_url: Option<String>,
+    /// The name of the PostgreSQL schema, not yet checked.
+    pub(crate) schema: Option<String>,
     pub(crate) min_replicas: Option<usize>,
     /// False if the application accepts a server whose settings can lose data.
     pub(crate) check_durability: bool,
@@ -46,6 +48,7 @@ impl Default for BackendSettings {
             tls_client: Arc::default(),
             credentials: None,
             notifications_url: None,
+            schema: None,
             min_replicas: None,
             check_durability: true,
             turns_for_pollers: None,

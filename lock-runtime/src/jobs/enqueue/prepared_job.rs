@@ -9,6 +9,7 @@ use super::checked_job::new_job;
 use super::due::Due;
 use crate::backend::jobs::NewJob;
 use crate::backend::postgres::jobs::prepared_value;
+use crate::backend::schema_name::SchemaName;
 use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::hold::nesting::current;
@@ -28,6 +29,7 @@ use crate::manager::LockManager;
 pub struct PreparedJob {
     key: Key,
     job: NewJob,
+    pub(crate) schema: SchemaName,
     /// `job`, encoded on first use, so that a long list holds its arguments only once.
     value: OnceLock<String>,
     /// True if the function has the option `manager`.
@@ -56,6 +58,38 @@ impl PreparedJob {
     /// # }
     /// ```
     pub const SQL_ALL: &str = "CALL distributed_lock.enqueue_all($1::text[])";
+
+    /// Returns [`SQL`](Self::SQL) for a manager with this
+    /// [`schema`](crate::LockManagerBuilder::schema).
+    ///
+    /// ```
+    /// let sql = lock_runtime::jobs::PreparedJob::sql("shop_locks")?;
+    /// assert!(sql.starts_with("CALL \"shop_locks\".enqueue("));
+    /// # Ok::<(), lock_runtime::LockError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if a manager would refuse the name.
+    pub fn sql(schema: &str) -> Result<String, LockError> {
+        Ok(SchemaName::new(schema)?.fill(Self::SQL).into_owned())
+    }
+
+    /// Returns [`SQL_ALL`](Self::SQL_ALL) for a manager with this
+    /// [`schema`](crate::LockManagerBuilder::schema).
+    ///
+    /// ```
+    /// let sql = lock_runtime::jobs::PreparedJob::sql_all("shop_locks")?;
+    /// assert!(sql.starts_with("CALL \"shop_locks\".enqueue_all("));
+    /// # Ok::<(), lock_runtime::LockError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if a manager would refuse the name.
+    pub fn sql_all(schema: &str) -> Result<String, LockError> {
+        Ok(SchemaName::new(schema)?.fill(Self::SQL_ALL).into_owned())
+    }
 
     /// Prepares a job from the future of an annotated function: `PreparedJob::new(send_mail(id))`,
     /// without `.await`. The function's body does not run, and no request is sent.
@@ -108,12 +142,13 @@ impl PreparedJob {
             (None, None, None) => return Err(LockError::NoManager { key: Some(call.key) }),
         };
         context.add_namespace(&mut call.key)?;
-        context.capabilities.require_transactions(&call.key)?;
+        let schema = context.capabilities.require_transactions(&call.key)?.clone();
         let (key, job) = new_job(context, call)?;
         Ok(Self {
             value: OnceLock::new(),
             key,
             job,
+            schema,
             names_manager: named.is_some(),
         })
     }
@@ -153,12 +188,18 @@ impl PreparedJob {
     /// Checks that the job suits a transaction that is tied to `lease`, and sets its time.
     #[cfg(feature = "__sqlx")]
     pub(crate) fn for_transaction(self, lease: &Lease, due: Option<Due>) -> Result<Self, LockError> {
-        let own = self.key.namespace();
-        let tied = &queue_of(lease).namespace;
-        if own != tied && !self.names_manager {
+        let queue = queue_of(lease);
+        let tied_schema = queue.capabilities.require_transactions(&self.key)?;
+        let places = [
+            ("namespace", self.key.namespace(), &*queue.namespace),
+            ("schema", self.schema.as_str(), tied_schema.as_str()),
+        ];
+        if let Some((place, own, tied)) = places.into_iter().find(|(_, own, tied)| own != tied)
+            && !self.names_manager
+        {
             let reason = format!(
-                "the job is in the namespace {own:?}, but the transaction's lock is in {tied:?}; prepare the job in \
-                 the body that holds this lock, or give its function the option `manager`"
+                "the job is in the {place} {own:?}, but the transaction's lock is in {tied:?}; prepare the job in the \
+                 body that holds this lock, or give its function the option `manager`"
             );
             return Err(LockError::invalid_option(Some(&self.key), "manager", reason));
         }
@@ -172,7 +213,7 @@ impl PreparedJob {
     #[must_use]
     pub fn value(&self) -> &str {
         self.value
-            .get_or_init(|| prepared_value(self.key.namespace(), &self.job))
+            .get_or_init(|| prepared_value(&self.schema, self.key.namespace(), &self.job))
     }
 
     /// Returns the ID for looking up the job in the [`Queue`](crate::jobs::Queue) after the
@@ -189,12 +230,17 @@ fn queue_of(lease: &Lease) -> &ManagerContext {
     &lease.on_postgres().next().unwrap_or(lease).inner().context
 }
 
-/// Returns each batch of `jobs` as the text of an array for [`PreparedJob::SQL_ALL`].
+/// Returns each batch of `jobs` as its schema, and the text of an array for
+/// [`PreparedJob::SQL_ALL`].
 #[cfg(feature = "__sqlx")]
-pub(crate) fn array_literals(jobs: Vec<PreparedJob>) -> impl Iterator<Item = String> {
-    let quoted = |job: PreparedJob| format!("\"{}\"", job.value().replace('\\', "\\\\").replace('"', "\\\""));
+pub(crate) fn array_literals(jobs: Vec<PreparedJob>) -> impl Iterator<Item = (SchemaName, String)> {
+    let quoted = |job: &PreparedJob| format!("\"{}\"", job.value().replace('\\', "\\\\").replace('"', "\\\""));
+    let literal = move |jobs: &[PreparedJob]| {
+        let values = Vec::from_iter(jobs.iter().map(quoted));
+        (jobs[0].schema.clone(), format!("{{{}}}", values.join(",")))
+    };
     let batches = super::batches::batches(jobs, |prepared| prepared.job.payload.len());
-    batches.map(move |batch| format!("{{{}}}", Vec::from_iter(batch.into_iter().map(quoted)).join(",")))
+    batches.flat_map(move |batch| Vec::from_iter(batch.chunk_by(|one, next| one.schema == next.schema).map(literal)))
 }
 
 // `Debug` is implemented by hand to omit the arguments, which may be secret.

@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::sqlx::{Connection, Error, Executor, PgConnection, PgPool, Postgres, QueryBuilder, Transaction, query};
 use crate::backend::BoxFuture;
 use crate::backend::postgres::client::error::SCHEMA_ADVICE;
+use crate::backend::schema_name::SchemaName;
 use crate::background::random::random_id;
 use crate::error::LockError;
 use crate::hold::commits::CommitOwners;
@@ -33,7 +34,7 @@ const NO_TRANSACTION: &str = "25P01";
 
 /// The tie gives this setting a value of its own, for the session. A statement can end the
 /// transaction without sqlx knowing: `COMMIT` keeps that value, and `ROLLBACK` undoes it.
-const MARK: &str = "distributed_lock.transaction";
+const MARK: &str = "lock_runtime.transaction";
 const ROLLED_BACK: &str = "rolled back";
 
 /// An sqlx transaction that commits only if no other holder has taken over the lock, however long
@@ -167,7 +168,7 @@ impl TiedTransaction {
         let owners = CommitOwners::here();
         let surrounding = nesting::callers();
         let mark = random_id();
-        match execute(&mut transaction, tie_statements(&tie, mark)).await {
+        match execute(&mut transaction, &tie.schema, tie_statements(&tie, mark)).await {
             Ok(()) => Ok(Self {
                 transaction,
                 tie,
@@ -215,7 +216,14 @@ impl TiedTransaction {
             let job = job
                 .and_then(|job| job.for_transaction(&self.tie.lease, due))
                 .map_err(ours)?;
-            execute_with(&mut self.transaction, self.mark, PreparedJob::SQL, job.value()).await?;
+            execute_with(
+                &mut self.transaction,
+                self.mark,
+                &job.schema,
+                PreparedJob::SQL,
+                job.value(),
+            )
+            .await?;
             Ok(job.id())
         })
     }
@@ -255,8 +263,8 @@ impl TiedTransaction {
                 .and_then(|jobs| jobs.into_iter().map(check).collect())
                 .map_err(ours)?;
             let ids = jobs.iter().map(PreparedJob::id).collect();
-            for batch in array_literals(jobs) {
-                execute_with(&mut self.transaction, self.mark, PreparedJob::SQL_ALL, &batch).await?;
+            for (schema, batch) in array_literals(jobs) {
+                execute_with(&mut self.transaction, self.mark, &schema, PreparedJob::SQL_ALL, &batch).await?;
             }
             Ok(ids)
         })
@@ -394,7 +402,7 @@ impl TiedTransaction {
             .collect();
         let (reply, outcome) = oneshot::channel();
         let commit = async move {
-            let outcome = store_and_commit(&mut transaction, mark, result.as_ref()).await;
+            let outcome = store_and_commit(&mut transaction, mark, &tie.schema, result.as_ref()).await;
             if outcome.is_ok() {
                 if let (Some(result), Some((_, pending))) = (result, tie.pending_result()) {
                     pending.committed.get_or_init(|| result.encoded);
@@ -448,14 +456,19 @@ struct TiedResult {
     encoded: Box<RawValue>,
 }
 
-async fn store_and_commit(connection: &mut PgConnection, mark: Uuid, result: Option<&TiedResult>) -> Result<(), Error> {
+async fn store_and_commit(
+    connection: &mut PgConnection,
+    mark: Uuid,
+    schema: &SchemaName,
+    result: Option<&TiedResult>,
+) -> Result<(), Error> {
     if let Some(result) = result {
-        execute_with(connection, mark, Tie::SQL, result.tie.value()).await?;
+        execute_with(connection, mark, schema, Tie::SQL, result.tie.value()).await?;
     }
     // The `SELECT` also fails if the transaction is aborted. `COMMIT` alone would roll back and
     // report success.
     let check = zero_unless_rolled_back(&format!("'{mark}'"));
-    execute(connection, format!("SELECT {check}; COMMIT AND CHAIN")).await
+    execute(connection, schema, format!("SELECT {check}; COMMIT AND CHAIN")).await
 }
 
 /// Returns an expression that fails if the transaction with this `mark` was rolled back.
@@ -479,41 +492,51 @@ fn tie_statements(tie: &Tie, mark: Uuid) -> String {
         let _ = write!(hex, "{byte:02x}");
     }
     let value = format!("convert_from(decode('{hex}', 'hex'), 'UTF8')");
-    let call = Tie::SQL.replace("$1", "current_setting('distributed_lock.argument')");
-    let argument = format!("set_config('distributed_lock.argument', {value}, true)");
+    let call = tie
+        .schema
+        .fill(Tie::SQL)
+        .replace("$1", "current_setting('lock_runtime.argument')");
+    let argument = format!("set_config('lock_runtime.argument', {value}, true)");
     format!("SELECT {argument} || set_config('{MARK}', '{mark}', false) IS NULL FOR UPDATE; {call}")
 }
 
-async fn execute(connection: &mut PgConnection, sql: String) -> Result<(), Error> {
+async fn execute(connection: &mut PgConnection, schema: &SchemaName, sql: String) -> Result<(), Error> {
     // sqlx 0.8 and 0.9 take different types for SQL text, and a `QueryBuilder` returns the right
     // one.
     let sql = QueryBuilder::<Postgres>::new(sql);
-    connection.execute(sql.sql()).await.map(drop).map_err(explain_refusal)
+    let done = connection.execute(sql.sql()).await;
+    done.map(drop).map_err(|error| explain_refusal(error, schema))
 }
 
 /// Runs `sql` with `value` as `$1`, unless the transaction with this `mark` was rolled back. The
 /// server logs the text of a statement that fails, but by default not its parameters.
-async fn execute_with(connection: &mut PgConnection, mark: Uuid, sql: &'static str, value: &str) -> Result<(), Error> {
+async fn execute_with(
+    connection: &mut PgConnection,
+    mark: Uuid,
+    schema: &SchemaName,
+    sql: &'static str,
+    value: &str,
+) -> Result<(), Error> {
     // Keeping the statement saves a round trip each time, but fails behind a pooler that lacks
     // prepared statements. So keep it only where the application keeps its own.
     let is_kept = connection.cached_statements_size() > 0;
     // A `CALL` has no `WHERE`, so its argument carries the check, which adds nothing to the text.
     let checked = format!("($1 || left('', {}))", zero_unless_rolled_back("$2"));
-    let sql = QueryBuilder::<Postgres>::new(sql.replace("$1", &checked));
+    let sql = QueryBuilder::<Postgres>::new(schema.fill(sql).replace("$1", &checked));
     let statement = query(sql.sql()).persistent(is_kept).bind(value).bind(mark.to_string());
     let done = statement.execute(connection).await;
-    done.map(drop).map_err(explain_refusal)
+    done.map(drop).map_err(|error| explain_refusal(error, schema))
 }
 
-fn explain_refusal(error: Error) -> Error {
+fn explain_refusal(error: Error, schema: &SchemaName) -> Error {
     let Some(refusal) = error.as_database_error() else {
         return error;
     };
     let ended = |reason| ours(LockError::invalid_option(None, "TiedTransaction", reason));
     match refusal.code().as_deref() {
-        Some(NO_TABLE) if refusal.message().contains("distributed_lock.") => {
-            ours(LockError::unavailable(format!("{}{SCHEMA_ADVICE}", refusal.message())))
-        }
+        Some(NO_TABLE) if refusal.message().contains(&format!("{}.", schema.as_str())) => ours(LockError::unavailable(
+            format!("{}{}", refusal.message(), schema.explain(SCHEMA_ADVICE)),
+        )),
         Some(NO_NUMBER) if refusal.message().contains(ROLLED_BACK) => ended(
             "a statement such as `ROLLBACK` has ended this transaction, or `RESET ALL` has undone its tie; end it \
              only with its methods, and use a savepoint to undo a part",

@@ -11,8 +11,10 @@
 )]
 
 mod database;
+mod schema;
 mod server;
 mod server_process;
 
 pub use database::{SharedServer, TestDatabase};
+pub use schema::{in_schema, schema_environment};
 pub use server::{PgBouncer, Pgpool, PostgresServer};

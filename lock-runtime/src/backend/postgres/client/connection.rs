@@ -27,6 +27,7 @@ use super::statements::{Batch, STATEMENTS};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::credentials::Login;
 use crate::backend::net::writes::Writes;
+use crate::backend::schema_name::SchemaName;
 use crate::backend::{Away, BackendError, BackendErrorKind, BackendResult, Cause, REPLY_TIMEOUT};
 use crate::background::random::random_id;
 
@@ -38,7 +39,7 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The channel of test notifications. It is not that of the real ones, because a pooler leaves a
 /// `LISTEN` behind in a session that the application uses.
-pub(super) const PROBE_CHANNEL: &str = "distributed_lock_probe";
+pub(super) const PROBE_CHANNEL: &str = "lock_runtime_probe";
 
 /// Checks whether one of this library's statements has been running for over 50 ms, in the server
 /// process `$1`, or in any process of this database if `$1` is NULL.
@@ -137,7 +138,7 @@ impl Connection {
         let watched = Arc::clone(&writes);
         let driver = AbortOnDropHandle::new(tokio::spawn(async move { watched.drive(driver).await }));
         let sent = Instant::now();
-        let row = query_primary(&client, &closed, CHECK_SERVER, &[]).await?;
+        let row = query_primary(&client, &closed, &endpoint.schema.fill(CHECK_SERVER), &[]).await?;
         let round_trip = sent.elapsed();
         if let Some(problem) = row.try_get(0).map_err(classify)? {
             return Err(unusable_server(problem));
@@ -175,6 +176,10 @@ impl Connection {
         })
     }
 
+    pub(super) fn schema(&self) -> &SchemaName {
+        &self.endpoint.schema
+    }
+
     pub(super) fn bytes_read(&self) -> u64 {
         self.writes.bytes_read()
     }
@@ -183,6 +188,7 @@ impl Connection {
         ConnectionHandle {
             client: Arc::downgrade(&self.client),
             closed: self.closed.clone(),
+            schema: self.schema().clone(),
         }
     }
 
@@ -191,7 +197,8 @@ impl Connection {
     /// state.
     pub(super) async fn prepare(&self) -> BackendResult<()> {
         if !self.is_pooled {
-            let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
+            let prepare = async |(text, types)| self.client.prepare_typed(&self.schema().fill(text), types).await;
+            let prepared = STATEMENTS.map(prepare);
             let configured = self.query("SELECT distributed_lock.configure(false)", &[]);
             let (statements, _) = try_join(try_join_all(prepared).map_err(classify), configured).await?;
             self.prepared.get_or_init(|| statements);
@@ -221,7 +228,7 @@ impl Connection {
         }
         send("BEGIN").await?;
         // Like the tie, this is a write that names no table.
-        send("NOTIFY distributed_lock").await?;
+        send("NOTIFY lock_runtime_probe").await?;
         let result = reads_from_standby().await;
         send("ROLLBACK").await.and(result)
     }
@@ -233,8 +240,9 @@ impl Connection {
         self.query(&query, &[(&payload, Type::TEXT)]).await.map(drop)
     }
 
+    /// Puts the name of the schema into `query`.
     pub(super) async fn query(&self, query: &str, parameters: &[(&(dyn ToSql + Sync), Type)]) -> BackendResult<Row> {
-        query_primary(&self.client, &self.closed, query, parameters).await
+        query_primary(&self.client, &self.closed, &self.schema().fill(query), parameters).await
     }
 
     pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> BackendResult<T> {
@@ -260,7 +268,7 @@ impl Connection {
             None => {
                 let (text, types) = STATEMENTS[index];
                 let typed: Vec<_> = parameters.into_iter().zip(types.iter().cloned()).collect();
-                self.client.query_typed_one(text, &typed).await
+                self.client.query_typed_one(&self.schema().fill(text), &typed).await
             }
         };
         // `is_unconfirmed` is set once the server warns that a commit did not wait for the
@@ -328,6 +336,7 @@ impl Connection {
 #[derive(Clone)]
 pub(super) struct ConnectionHandle {
     client: Weak<Client>,
+    schema: SchemaName,
     pub(super) closed: CancellationToken,
 }
 
@@ -339,7 +348,7 @@ impl ConnectionHandle {
             Some(client) if !self.closed.is_cancelled() => client,
             Some(_) | None => return false,
         };
-        let Ok(row) = query_primary(&client, &self.closed, CHECK_SERVER, &[]).await else {
+        let Ok(row) = query_primary(&client, &self.closed, &self.schema.fill(CHECK_SERVER), &[]).await else {
             return false;
         };
         let is_usable = matches!(row.try_get::<_, Option<&str>>(0), Ok(None));

@@ -165,8 +165,8 @@ impl Connector {
         }
         if namespace.is_none() {
             return Err(BackendError::permanent(
-                "the `distributed_lock` schema is missing, or is too old for this CLI; check the database in the URL, \
-                 or use the CLI version that matches your services",
+                "the schema `distributed_lock` is missing, or is too old for this CLI; check the database in the URL \
+                 and `--schema`, or use the CLI version that matches your services",
             ));
         }
         self.install(connection, was_ready).await?;
@@ -207,7 +207,7 @@ impl Connector {
             indexes.retain(|object| is_index(object));
             self.warn_of_indexes(&indexes);
             if !tables.is_empty() {
-                schema_warnings::recreated(&without(&missing, &indexes), &tables);
+                schema_warnings::recreated(self.hosts.schema(), &without(&missing, &indexes), &tables);
             }
         }
         if !tables.is_empty() {
@@ -228,12 +228,12 @@ impl Connector {
         CURRENT.install(connection).await?;
         let still_missing = CURRENT.missing(connection).await;
         if !still_missing.iter().all(|object| is_index(object)) {
-            schema_warnings::incomplete(&still_missing);
+            schema_warnings::incomplete(self.hosts.schema(), &still_missing);
             return Ok(());
         }
         self.warn_of_indexes(&still_missing);
         let tables = CURRENT.tables(&missing);
-        schema_warnings::recreated(&without(&missing, &still_missing), &tables);
+        schema_warnings::recreated(self.hosts.schema(), &without(&missing, &still_missing), &tables);
         if !tables.is_empty() {
             schema_warnings::warn_of_publications(connection).await;
         }
@@ -242,7 +242,7 @@ impl Connector {
 
     fn warn_of_indexes(&self, missing: &[String]) {
         if !missing.is_empty() && !self.has_warned_of_indexes.swap(true, Ordering::Relaxed) {
-            schema_warnings::lacks_indexes(missing);
+            schema_warnings::lacks_indexes(self.hosts.schema(), missing);
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio_postgres::tls::TlsStream;
 use tokio_postgres::{Client, Config, Connection};
 
 use super::error::{WrongPart, classify, depends_on_tls, lacks_password, wrong_part};
-use super::parameters::{Parameters, user_file};
+use super::parameters::{Parameters, Source, user_file};
 use super::password_file::PasswordFile;
 use super::ssl_mode::{Encryption, Handshake, SharedEncryption, TlsSettings};
 use super::statement_limit::{Limited, StatementLimit};
@@ -26,6 +26,7 @@ use crate::backend::net::settings::BackendSettings;
 use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::crypto_provider;
+use crate::backend::schema_name::SchemaName;
 use crate::backend::{Away, BackendError, BackendErrorKind, BackendResult, BoxFuture, with_cause};
 use crate::error::LockError;
 
@@ -53,6 +54,7 @@ pub(crate) struct Endpoint {
     pub(super) connect_timeout: Option<Duration>,
     /// False if the URL or the builder accepts a server that can lose updates.
     pub(super) checks_durability: bool,
+    pub(crate) schema: SchemaName,
     pub(super) encryption: Encryption,
     config: Config,
     pub(crate) credentials: Option<Credentials>,
@@ -78,6 +80,7 @@ impl Endpoint {
         let connect_timeout = connect_timeout(&parameters)?;
         let check_durability = parameters.get("check_durability").unwrap_or("true");
         let checks_durability = settings.with_check_durability(check_durability)?.checks_durability();
+        let schema = schema(&parameters, settings)?;
         let tls = TlsSettings::new(&parameters, settings.tls.as_ref())?;
         config
             .channel_binding(tls.channel_binding)
@@ -100,6 +103,7 @@ impl Endpoint {
             keepalive,
             connect_timeout,
             checks_durability,
+            schema: schema.clone(),
             encryption: if is_socket(address) {
                 Encryption::OFF
             } else {
@@ -392,6 +396,18 @@ fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
 }
 
 /// As in libpq, 0 and negative numbers mean no limit.
+fn schema(parameters: &Parameters, settings: &BackendSettings) -> Result<SchemaName, LockError> {
+    let invalid = |problem| parameters.invalid("lock_schema", problem);
+    match (settings.schema.as_deref(), parameters.raw("lock_schema")) {
+        (Some(name), Some(other)) if name != other && parameters.source("lock_schema") == Some(Source::Url) => {
+            Err(invalid("differs from the option `schema`; remove one of them"))
+        }
+        (Some(name), _) => SchemaName::new(name),
+        (None, Some(name)) => SchemaName::parse(name).map_err(invalid),
+        (None, None) => Ok(SchemaName::default()),
+    }
+}
+
 fn connect_timeout(parameters: &Parameters) -> Result<Option<Duration>, LockError> {
     Ok(parameters.number("connect_timeout")?.map(|seconds| match seconds {
         0 => NO_TIMEOUT,

@@ -380,13 +380,13 @@ pub(super) fn no_reply(applied: Applied) -> BackendError {
 pub(crate) fn row_is_locked() -> BackendError {
     BackendError::transient(
         Away::No,
-        "an open transaction is blocking this request by locking a row in the `distributed_lock` schema; find that \
+        "an open transaction is blocking this request by locking a row in the schema `distributed_lock`; find that \
          transaction in `pg_stat_activity` and end it",
     )
 }
 
 pub(crate) fn unreadable_reply() -> BackendError {
-    let reason = "a function in the `distributed_lock` schema returned an unexpected result; reinstall the schema by \
+    let reason = "a function in the schema `distributed_lock` returned an unexpected result; reinstall the schema by \
                   running the SQL in `lock_runtime::postgres::SCHEMA`";
     BackendError::new(Permanent, Away::No, Applied::Unknown, reason)
 }

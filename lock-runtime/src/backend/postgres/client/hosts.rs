@@ -12,6 +12,7 @@ use super::endpoint::Endpoint;
 use super::error::{is_server_full, no_reply, wrong_part};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::resolver::Resolver;
+use crate::backend::schema_name::SchemaName;
 use crate::backend::{Applied, Away, BackendError, BackendResult};
 use crate::sync::Mutex;
 
@@ -28,6 +29,7 @@ const FAILOVER_ADVICE: &str = "; during a failover, this lasts until a standby i
 #[derive(Default)]
 pub(crate) struct Hosts {
     endpoints: Vec<Endpoint>,
+    schema: SchemaName,
     resolver: Resolver,
     /// The server of the last login.
     primary: Mutex<Primary>,
@@ -66,10 +68,15 @@ impl Hosts {
 
     pub(crate) fn new(endpoints: Vec<Endpoint>, resolver: &Resolver) -> Self {
         Self {
+            schema: endpoints.first().map(|first| first.schema.clone()).unwrap_or_default(),
             endpoints,
             resolver: resolver.clone(),
             ..Self::default()
         }
+    }
+
+    pub(crate) fn schema(&self) -> &SchemaName {
+        &self.schema
     }
 
     /// Returns the parameter `connect_timeout`, which all hosts share.

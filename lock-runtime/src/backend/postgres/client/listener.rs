@@ -19,7 +19,6 @@ use crate::backend::{Applied, BackendResult};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::random::random_id;
 
-const CHANNEL: &str = "distributed_lock";
 /// Keep in sync with `listener_lock_class`. The role of `notifications_url` may not call that.
 const LISTENER_LOCK_CLASS: i32 = 1_819_239_278;
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -190,7 +189,7 @@ impl<'a> Listening<'a> {
         let id = (random_id().as_fields().0 >> 1).cast_signed();
         let lock = format!("SELECT pg_try_advisory_lock({LISTENER_LOCK_CLASS}, {id})");
         // This goes last, so that `pg_stat_activity` shows what the session is for.
-        let listen = format!("LISTEN {CHANNEL}");
+        let listen = listening.connection.schema().fill("LISTEN distributed_lock");
         let connection = &listening.connection;
         try_join(execute(connection, &lock), execute(connection, &listen)).await?;
         connector.topics.set_listener(Some(id));

@@ -19,7 +19,7 @@ use crate::error::LockError;
 const EXAMPLE: &str = "write the connection URL as `postgres://user:password@host:5432/database?sslmode=verify-full`";
 
 /// The parameters that this library knows, each with its environment variable. All but
-/// `check_durability` are those of libpq.
+/// `check_durability` and `lock_schema` are those of libpq.
 const KNOWN: &[(&str, Option<&str>)] = &[
     ("application_name", Some("PGAPPNAME")),
     ("channel_binding", Some("PGCHANNELBINDING")),
@@ -35,6 +35,7 @@ const KNOWN: &[(&str, Option<&str>)] = &[
     ("keepalives_idle", None),
     ("keepalives_interval", None),
     ("load_balance_hosts", Some("PGLOADBALANCEHOSTS")),
+    ("lock_schema", None),
     ("min_protocol_version", Some("PGMINPROTOCOLVERSION")),
     ("options", Some("PGOPTIONS")),
     ("passfile", Some("PGPASSFILE")),
@@ -195,7 +196,7 @@ impl Parameters {
         self.raw(name).filter(|value| !value.is_empty())
     }
 
-    fn raw(&self, name: &str) -> Option<&str> {
+    pub(super) fn raw(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(|(value, _)| value.as_str())
     }
 
@@ -272,6 +273,9 @@ impl Parameters {
                      settings include `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `channel_binding` and `password`)"
                 ),
             ));
+        } else if strsim::osa_distance("lock_schema", &name.to_ascii_lowercase()) <= 2 {
+            // Ignoring it would give this process other locks than its peers.
+            return Err(invalid("query", format!("{shown} is unknown; write `lock_schema`")));
         } else {
             self.ignored.push(shown.to_owned());
         }

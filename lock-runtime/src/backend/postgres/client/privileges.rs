@@ -7,6 +7,7 @@ use futures_util::future::join5;
 use super::connection::Connection;
 use super::error::{GRANT_ADVICE, classify};
 use super::schema::CURRENT;
+use crate::backend::schema_name::SchemaName;
 use crate::backend::{BackendError, BackendResult, Cause};
 
 /// What all features together need. The guide has the same list.
@@ -67,10 +68,10 @@ pub(super) async fn check(connection: &Connection) -> BackendResult<Vec<String>>
     let on_catalogs: Vec<_> = catalogs.iter().map(|catalog| format!("SELECT on {catalog}")).collect();
     if let Some(missing) = on_tables.iter().chain(&on_routines).chain(&on_catalogs).next() {
         let role: String = connection.select("SELECT quote_ident(current_user)").await?;
-        return Err(lacks_privilege(&role, missing, &catalogs));
+        return Err(lacks_privilege(connection.schema(), &role, missing, &catalogs));
     }
     if tables.iter().any(|table| LOCK_TABLES.contains(&table.as_str())) {
-        return Err(sees_no_rows(&tables));
+        return Err(sees_no_rows(connection.schema(), &tables));
     }
     Ok(missing_objects)
 }
@@ -106,8 +107,10 @@ async fn run_together<const N: usize>(connection: &Connection, checks: [&str; N]
     Ok(findings)
 }
 
-fn lacks_privilege(role: &str, missing: &str, hidden_catalogs: &[String]) -> BackendError {
-    let mut statements = GRANTS.map(|grant| format!("GRANT {grant} TO {role};")).to_vec();
+fn lacks_privilege(schema: &SchemaName, role: &str, missing: &str, hidden_catalogs: &[String]) -> BackendError {
+    let mut statements = GRANTS
+        .map(|grant| format!("GRANT {} TO {role};", schema.fill(grant)))
+        .to_vec();
     for catalog in hidden_catalogs {
         statements.push(format!("GRANT SELECT ON {catalog} TO {role};"));
     }
@@ -124,8 +127,9 @@ fn lacks_privilege(role: &str, missing: &str, hidden_catalogs: &[String]) -> Bac
     failure
 }
 
-fn sees_no_rows(tables: &[String]) -> BackendError {
-    let names: Vec<_> = tables.iter().map(|table| format!("distributed_lock.{table}")).collect();
+fn sees_no_rows(schema: &SchemaName, tables: &[String]) -> BackendError {
+    let schema = schema.fill("distributed_lock");
+    let names: Vec<_> = tables.iter().map(|table| format!("{schema}.{table}")).collect();
     let disable = |name| format!("ALTER TABLE {name} DISABLE ROW LEVEL SECURITY;");
     let statements: Vec<_> = names.iter().map(disable).collect();
     BackendError::permanent(format!(

@@ -1,4 +1,4 @@
-//! Creates and upgrades the schema `distributed_lock`.
+//! Creates and upgrades our schema.
 
 #[cfg(all(test, feature = "__all_tests"))]
 mod tests;
@@ -16,7 +16,7 @@ use crate::backend::postgres::schema::SCHEMA;
 use crate::backend::{BackendError, BackendErrorKind, BackendResult, Cause};
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 42,
+    version: 43,
     sql: SCHEMA,
 };
 
@@ -68,7 +68,10 @@ impl Schema<'_> {
     /// Fails if the schema is missing, or no longer supports this client.
     pub(super) async fn installed(&self, connection: &Connection) -> BackendResult<Installed> {
         let expected = self.version;
-        let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
+        // This names no column, because the table may be the application's. `sql` then refuses it.
+        let query =
+            "SELECT ARRAY(SELECT value::int FROM distributed_lock.version stored, jsonb_each_text(to_jsonb(stored))
+            WHERE to_jsonb(stored) ? 'oldest_client' AND key IN ('oldest_client', 'version') ORDER BY key)";
         match connection.select::<Vec<i32>>(query).await?[..] {
             [oldest_client, version] if oldest_client > expected => Err(BackendError::permanent(format!(
                 "the schema `distributed_lock` is too new for this client (found schema version {version}, expected \
@@ -152,12 +155,18 @@ impl Schema<'_> {
         let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
         if exists.await? {
             // If this fails too, the first error has the better advice.
-            drop(connection.client.batch_execute(RESTORE_VERSION).await);
+            drop(
+                connection
+                    .client
+                    .batch_execute(&connection.schema().fill(RESTORE_VERSION))
+                    .await,
+            );
             if self.installed(connection).await? != Installed::Older {
                 let reason = error.as_db_error().map(|refusal| refusal.message());
                 tracing::info!(
                     reason,
-                    "could not change the schema `distributed_lock`, but its version is usable"
+                    "could not change the schema `{}`, but its version is usable",
+                    connection.schema().as_str()
                 );
                 return Ok(());
             }
@@ -206,7 +215,10 @@ impl Schema<'_> {
                 EXECUTE $schema${sql}$schema$;
             END $install$"
         );
-        let replies = connection.client.simple_query(&script).await?;
+        let replies = connection
+            .client
+            .simple_query(&connection.schema().fill(&script))
+            .await?;
         let has_lock = replies.iter().find_map(|reply| match reply {
             SimpleQueryMessage::Row(row) => row.get(0),
             _ => None,

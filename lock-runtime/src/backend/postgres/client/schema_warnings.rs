@@ -1,6 +1,7 @@
 //! What an operator must know after a login has created parts of the schema.
 
 use super::connection::Connection;
+use crate::backend::schema_name::SchemaName;
 
 /// What the application loses with each table. The others are derived, or fill up again.
 const CONTENTS: [(&str, &str); 3] = [
@@ -16,7 +17,7 @@ const PUBLICATIONS: &str =
     "SELECT ARRAY(SELECT DISTINCT pubname::text FROM pg_publication_tables WHERE schemaname = 'distributed_lock')";
 
 /// `tables` are those among `objects`.
-pub(super) fn recreated(objects: &[String], tables: &[&str]) {
+pub(super) fn recreated(schema: &SchemaName, objects: &[String], tables: &[&str]) {
     let lost = CONTENTS.iter().filter(|(table, _)| tables.contains(table));
     let lost: Vec<_> = lost.map(|(_, contents)| *contents).collect();
     let lost = if lost.is_empty() {
@@ -27,25 +28,34 @@ pub(super) fn recreated(objects: &[String], tables: &[&str]) {
     tracing::warn!(
         objects = objects.join(", "),
         lost,
-        "parts of the schema `distributed_lock` were missing, and have been created again; if a migration tool has \
-         dropped them, exclude this schema as `lock_runtime::guide::postgres` describes"
+        "{}",
+        schema.explain(
+            "parts of the schema `distributed_lock` were missing, and have been created again; if a migration tool has \
+             dropped them, exclude this schema as `lock_runtime::guide::postgres` describes"
+        )
     );
 }
 
-pub(super) fn incomplete(objects: &[String]) {
+pub(super) fn incomplete(schema: &SchemaName, objects: &[String]) {
     tracing::warn!(
         objects = objects.join(", "),
-        "parts of the schema `distributed_lock` are missing and could not be created, so calls that need them fail; \
-         as the schema's owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints"
+        "{}",
+        schema.explain(
+            "parts of the schema `distributed_lock` are missing and could not be created, so calls that need them fail; \
+             as the schema's owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints"
+        )
     );
 }
 
-pub(super) fn lacks_indexes(indexes: &[String]) {
+pub(super) fn lacks_indexes(schema: &SchemaName, indexes: &[String]) {
     tracing::warn!(
         indexes = indexes.join(", "),
-        "indexes of the schema `distributed_lock` are missing, so calls can be slow or fail; at a quiet time, run the \
-         SQL in `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints (calls wait while it builds \
-         them)"
+        "{}",
+        schema.explain(
+            "indexes of the schema `distributed_lock` are missing, so calls can be slow or fail; at a quiet time, run the \
+             SQL in `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints (calls wait while it builds \
+             them)"
+        )
     );
 }
 
@@ -55,9 +65,12 @@ pub(super) async fn warn_of_publications(connection: &Connection) {
         Ok(publications) if publications.is_empty() => {}
         Ok(publications) => tracing::warn!(
             publications = publications.join(", "),
-            "a publication includes the new tables of the schema `distributed_lock`, so logical replication stops \
-             until its subscribers have them too; on each subscriber, run the SQL in \
-             `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints"
+            "{}",
+            connection.schema().explain(
+                "a publication includes the new tables of the schema `distributed_lock`, so logical replication stops \
+                 until its subscribers have them too; on each subscriber, run the SQL in \
+                 `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints"
+            )
         ),
         Err(failure) => tracing::debug!(reason = failure.reason, "skipped the check of publications"),
     }

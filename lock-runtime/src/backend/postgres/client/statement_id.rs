@@ -70,7 +70,7 @@ fn stray_reply() -> BackendError {
 
 /// Finds the comment that `run` puts into the statement that runs its requests.
 fn id_in_context(context: &str) -> Option<i64> {
-    let (_, rest) = context.split_once("distributed_lock.apply($1) /* ")?;
+    let (_, rest) = context.split_once(".apply($1) /* ")?;
     let (id, _) = rest.split_once(" */")?;
     id.parse().ok()
 }

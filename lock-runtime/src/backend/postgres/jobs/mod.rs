@@ -18,7 +18,6 @@ use super::client::json::{self, millis};
 use super::client::pool::Kind;
 use super::client::statements::Encoded;
 use crate::backend::BackendFuture;
-#[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::waiting::WaitingPage;
@@ -26,6 +25,8 @@ use crate::backend::jobs::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState, LeaseJobsRequest,
     LeasedJobs, NewJob, SettleReply, Settlement,
 };
+#[cfg(feature = "__admin")]
+use crate::backend::schema_name::SchemaName;
 
 type Reply<T> = BackendFuture<'static, T>;
 
@@ -88,8 +89,10 @@ fn found(reply: Option<Found>) -> Option<FindReply> {
 }
 
 /// Returns what the SQL procedures `enqueue` and `enqueue_all` take for `job`.
-pub(crate) fn prepared_value(namespace: &str, job: &NewJob) -> String {
-    json::encode(&JobFields::new(job, Some(namespace)))
+pub(crate) fn prepared_value(schema: &SchemaName, namespace: &str, job: &NewJob) -> String {
+    let mut fields = JobFields::new(job, Some(namespace));
+    fields.schema = schema.unless_default();
+    json::encode(&fields)
 }
 
 impl JobBackend for PostgresJobBackend {

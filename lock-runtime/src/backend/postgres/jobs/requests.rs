@@ -136,6 +136,9 @@ pub(super) struct JobFields<'a> {
     /// `None` if the request has the namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     namespace: Option<&'a str>,
+    /// The schema of a prepared job, unless that is the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) schema: Option<&'a str>,
     key: &'a str,
     payload: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -151,6 +154,7 @@ impl<'a> JobFields<'a> {
         Self {
             id: job.id,
             namespace,
+            schema: None,
             key: &job.group,
             payload: &job.payload,
             digest: job.digest.as_deref(),

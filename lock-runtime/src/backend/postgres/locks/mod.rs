@@ -89,7 +89,11 @@ impl PostgresBackend {
             endpoint.is_from_sqlx_pool = pool_credentials.is_some();
         }
         let direct = settings.notifications_url.as_deref().map(parse).transpose();
-        let direct = direct.map_err(|error| invalid_option("notifications_url", error.to_string()))?;
+        let mut direct = direct.map_err(|error| invalid_option("notifications_url", error.to_string()))?;
+        // The listener needs the schema's channel, whatever its own URL says.
+        for (listener, main) in direct.iter_mut().flatten().zip(endpoints.iter().cycle()) {
+            listener.schema = main.schema.clone();
+        }
         let hosts = |endpoints| Hosts::new(endpoints, &settings.resolver);
         let connector = Arc::new(Connector {
             hosts: hosts(endpoints),
@@ -270,9 +274,9 @@ impl Backend for PostgresBackend {
             results: Some(Arc::clone(&self) as _),
             outbox: self.database.outbox.clone(),
             records: Some(Arc::clone(&self) as _),
+            schema: Some(self.database.connector.hosts.schema().clone()),
             admin: Some(self),
             has_shared_holders: true,
-            has_transactions: true,
             has_single_keys_only: false,
             max_keys: Some(MAX_KEYS),
             has_wait_queues: true,

@@ -758,7 +758,7 @@ BEGIN
     WHERE kind = 'result' AND key = lock_name AND until > clock_timestamp());
 END $$;
 
--- Replaces a periodic job's record, unless the stored record has the same or a larger number.
+-- Replaces a record, unless the stored one has a larger number.
 CREATE OR REPLACE FUNCTION distributed_lock.write_record(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

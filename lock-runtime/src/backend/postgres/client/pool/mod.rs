@@ -120,6 +120,13 @@ async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> Bac
 impl PendingReply {
     /// Waits for the reply. This is cancel safe, and also works outside a tokio runtime.
     pub(crate) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
+        self.receive().await.map_err(|mut failure| {
+            failure.reason = self.connector.hosts.schema().explain(&failure.reason);
+            failure
+        })
+    }
+
+    async fn receive<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
         loop {
             match self.deadline.limit(&mut self.reply).await {
                 Ok(Ok(reply)) => return json::decode(reply?).ok_or_else(unreadable_reply),
