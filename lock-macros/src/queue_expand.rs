@@ -218,7 +218,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
 /// let __returns = returns_or_queues::<Ret>();
 /// ..
 ///     if JobCall::must_enqueue(&mut __call).await {
-///         let __arguments = Arguments::new().with(&__DISTRIBUTED_LOCK_PARAMETER_1, &note);
+///         let __arguments = JobCall::arguments(&__call).with(&__DISTRIBUTED_LOCK_PARAMETER_1, &note);
 ///         JobCall::enqueue(&mut __call, __arguments).await;
 ///         __output = None;
 ///     } else {
@@ -258,7 +258,7 @@ pub(crate) fn steps(
         run: quote_spanned! {mixed_site()=>
             if #private::queue::JobCall::must_enqueue(&mut __call).await {
                 #[allow(clippy::used_underscore_binding)]
-                let __arguments = #private::queue::Arguments::new()#(#with)*;
+                let __arguments = #private::queue::JobCall::arguments(&__call)#(#with)*;
                 #private::queue::JobCall::enqueue(&mut __call, __arguments).await;
                 __output = ::core::option::Option::None;
             } else {

@@ -161,3 +161,46 @@ async fn result_above_limit_of_redis_is_not_stored() {
         other.release().await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn huge_argument_is_not_serialized_to_its_end() {
+    #[derive(Deserialize)]
+    struct Numbers(usize);
+    impl Serialize for Numbers {
+        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            let numbers = (0..20_000_000).inspect(|index| assert!(*index < self.0, "the limit was passed long ago"));
+            serializer.collect_seq(numbers)
+        }
+    }
+    #[distributed_lock(key = "sum", on_conflict = "queue")]
+    async fn sum(_numbers: Numbers) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    let fixture = Fixture::postgres().await;
+    for max_bytes in [1_000, MIB] {
+        let locks = fixture.builder().max_job_size(max_bytes).connect().await.unwrap();
+        let call = || sum(Numbers(max_bytes));
+        let enqueued = locks.queue().enqueue(call()).await.unwrap_err();
+        let _default = locks.set_default();
+        let prepared = lock_runtime::jobs::PreparedJob::new(call()).unwrap_err();
+        let guard = locks.lock("sum").acquire().await.unwrap();
+        for error in [enqueued, prepared, call().await.unwrap_err()] {
+            let is_too_large =
+                matches!(error, LockError::JobTooLarge { bytes, limit, .. } if limit == max_bytes && bytes > limit);
+            assert!(is_too_large, "{error}");
+        }
+        guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn job_may_be_as_large_as_its_own_manager_allows() {
+    let small = LockManager::in_memory();
+    let _default = small.set_default();
+    let locks = LockManager::builder().url("memory://").max_job_size(3 * MIB);
+    let locks = &locks.connect().await.unwrap();
+    let document = || Value::from("x".repeat(2 * MIB));
+    locks.queue().enqueue(import(locks, document())).await.unwrap();
+    assert!(matches!(import(locks, document()).await, Ok(Outcome::Queued(_))));
+}

@@ -147,10 +147,6 @@ impl<T: Serialize + DeserializeOwned> Parameter<T> {
 pub struct Arguments(Map<String, Value>);
 
 impl Arguments {
-    #[allow(clippy::new_without_default)]
-    pub fn new() -> Arguments {
-        Arguments(Map::new())
-    }
     pub fn with<T: Serialize>(mut self, parameter: &Parameter<T>, value: &T) -> Arguments {
         let value = serde_json::to_value(value).expect("the argument can be stored");
         self.0.insert(parameter.name.to_owned(), value);
@@ -230,6 +226,10 @@ impl JobCall {
         self.0.request();
         TAKEN.take()
     }
+    pub fn arguments(&self) -> Arguments {
+        Arguments(Map::new())
+    }
+
     pub async fn enqueue(&mut self, arguments: Arguments) {
         note(Value::from(arguments.0).to_string());
     }

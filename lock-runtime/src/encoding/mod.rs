@@ -48,34 +48,35 @@ const TOO_DEEP: &str =
 /// Encodes a result as JSON. Falls back to RON if the JSON does not decode to the same value, and
 /// fails if neither does, or if the text has more than [`MAX_RESULT_BYTES`].
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
-    let to_value = |max_bytes| to_value_within(value, max_bytes);
-    encode_either(&|| to_raw_value(value), &to_value, read_back, MAX_RESULT_BYTES)
+    let written = to_value_within(value, MAX_RESULT_BYTES)?;
+    encode_either(&|| to_raw_value(value), &written, read_back, MAX_RESULT_BYTES)
 }
 
-/// Like [`encode`], for any size, because `max_job_size` limits the whole job.
+/// Like [`encode`], but fails only for a value that cannot fit into `max_bytes`. The exact limit is
+/// that of the whole job.
 #[cfg(feature = "queue")]
 pub(crate) fn encode_argument<T: Serialize + ?Sized>(
     value: &T,
     read_back: ReadBack,
+    max_bytes: usize,
 ) -> Result<Box<RawValue>, EncodingError> {
-    let to_value = |max_bytes| to_value_within(value, max_bytes);
-    encode_either(&|| to_raw_value(value), &to_value, read_back, usize::MAX)
+    let written = to_value_within(value, max_bytes)?;
+    encode_either(&|| to_raw_value(value), &written, read_back, usize::MAX)
 }
 
 /// This is not generic, so that the user's crate does not compile RON.
 fn encode_either(
     to_json: &dyn Fn() -> serde_json::Result<Box<RawValue>>,
-    to_value: &dyn Fn(usize) -> Result<Value, EncodingError>,
+    written: &Value,
     read_back: ReadBack,
     max_bytes: usize,
 ) -> Result<Box<RawValue>, EncodingError> {
-    let written = to_value(max_bytes)?;
     let checked = |text: Box<RawValue>| {
         if text.get().len() > max_bytes {
             return Err(Exceeded::Size.into());
         }
-        let read = read_back(text.get()).map_err(|error| not_read_back(&written, error))?;
-        match changed_path(&written, &read) {
+        let read = read_back(text.get()).map_err(|error| not_read_back(written, error))?;
+        match changed_path(written, &read) {
             None => Ok(text),
             Some(path) => Err(changed(&path)),
         }
@@ -89,7 +90,7 @@ fn encode_either(
     }
     // A field that fails even in RON is the cause, while JSON may also change others, such as a
     // NaN.
-    let ron = ron::to_string(&written).map_err(|_| TOO_DEEP)?;
+    let ron = ron::to_string(written).map_err(|_| TOO_DEEP)?;
     checked(wrap_ron(&ron)?)
 }
 

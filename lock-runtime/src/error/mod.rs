@@ -207,15 +207,15 @@ pub enum LockError {
     /// [`max_job_size`](crate::LockManagerBuilder::max_job_size).
     #[cfg(feature = "queue")]
     #[error(
-        "the job for lock `{key}` is too large ({bytes} bytes, limit {limit}); pass smaller arguments, or raise \
-         `max_job_size`",
+        "the job for lock `{key}` is too large (at least {bytes} bytes, limit {limit}); pass smaller arguments, or \
+         raise `max_job_size`",
         key = .key.escaped()
     )]
     #[non_exhaustive]
     JobTooLarge {
         /// The requested lock.
         key: Key,
-        /// The size of the job, in bytes of JSON.
+        /// The size of the job, in bytes of JSON. For a much larger one, that is a lower bound.
         bytes: usize,
         /// The maximum size, in bytes.
         limit: usize,

@@ -19,6 +19,7 @@ use crate::call::return_type::Fallible;
 use crate::error::LockError;
 use crate::hold::body::Body;
 use crate::job_id::JobId;
+use crate::manager::LockManager;
 use crate::options::check_retry_delay;
 use crate::release::handle::LeaseHandle;
 
@@ -104,12 +105,24 @@ impl JobCall {
         })
     }
 
+    /// Returns an empty list of arguments, with the size limit of the manager that gets the job.
+    pub fn arguments(&self) -> Arguments {
+        let limit = |manager: LockManager| manager.0.context.settings.queue.max_payload_bytes;
+        let named = self.inner.attributes.first().and_then(Attribute::named_manager);
+        let ambient = || match captured_call::collector() {
+            Some(collector) => collector.max_bytes,
+            None => LockManager::current().map(limit),
+        };
+        // Without a manager, the call fails anyway.
+        Arguments::new(named.map(limit).or_else(ambient).unwrap_or(0))
+    }
+
     /// Enqueues the call as a job.
     pub fn enqueue(&mut self, arguments: Arguments) -> BoxFuture<'_, ()> {
         let call = self.capture(arguments);
         Box::pin(async move {
             if let Some(collector) = captured_call::collector() {
-                collector.lock().push(call);
+                collector.calls.lock().push(call);
                 // Nobody reads this ID.
                 self.job_id = Some(JobId(random_id()));
                 return;

@@ -37,7 +37,7 @@ pub mod private {
     pub use linkme;
 
     pub use super::call::JobCall;
-    pub use super::declare::arguments::{Argument, Arguments, Lent, Parameter, Stored, Unreadable, parameter};
+    pub use super::declare::arguments::{Argument, Lent, Parameter, Stored, Unreadable, parameter};
     pub use super::declare::registry::{
         DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Running, State, StateType, run_by_worker, state,
     };

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::private::{
-    Arguments, Function, JobCall, JobRun, Parameter, Running, State, parameter, returns_or_queues, state,
-};
+use super::private::{Function, JobCall, JobRun, Parameter, Running, State, parameter, returns_or_queues, state};
 use super::{FailureReason, JobOutcome, JobState, Outcome};
 use crate::error::LockError;
 use crate::key::Key;
@@ -45,7 +43,8 @@ pub(crate) async fn ship(locks: &LockManager, log: &Log, number: u32) -> Result<
     attribute.manager(locks);
     attribute.key(Key::from("order"));
     let output = if call.must_enqueue().await {
-        call.enqueue(Arguments::new().with(&NUMBER, &number)).await;
+        let arguments = call.arguments().with(&NUMBER, &number);
+        call.enqueue(arguments).await;
         None
     } else {
         let body = std::pin::pin!(async move {

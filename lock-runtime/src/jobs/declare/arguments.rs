@@ -47,15 +47,15 @@ impl Lent for Path {
 )]
 pub trait Argument: Lent {
     #[doc(hidden)]
-    fn store(&self) -> Result<Box<RawValue>, EncodingError>;
+    fn store(&self, max_bytes: usize) -> Result<Box<RawValue>, EncodingError>;
     #[doc(hidden)]
     fn restore(text: &str) -> Result<Self::Owned, EncodingError>;
 }
 
 #[diagnostic::do_not_recommend]
 impl<T: Serialize + Lent<Owned: Serialize + DeserializeOwned> + ?Sized> Argument for T {
-    fn store(&self) -> Result<Box<RawValue>, EncodingError> {
-        encoding::encode_argument(self, encoding::read_back::<T::Owned>)
+    fn store(&self, max_bytes: usize) -> Result<Box<RawValue>, EncodingError> {
+        encoding::encode_argument(self, encoding::read_back::<T::Owned>, max_bytes)
     }
 
     fn restore(text: &str) -> Result<Self::Owned, EncodingError> {
@@ -84,7 +84,7 @@ pub struct Parameter<T: Lent + ?Sized> {
     name: &'static str,
     /// The parameter's names in earlier versions of the application.
     aliases: &'static [&'static str],
-    store: fn(&T) -> Result<Box<RawValue>, EncodingError>,
+    store: fn(&T, usize) -> Result<Box<RawValue>, EncodingError>,
     restore: fn(&str) -> Result<T::Owned, EncodingError>,
     /// The value for jobs that were enqueued before the parameter was added.
     default: Option<fn() -> T::Owned>,
@@ -216,7 +216,11 @@ impl Unreadable {
 
 /// The arguments for a new job, or the first serialization error.
 #[must_use]
-pub struct Arguments(pub(crate) Result<Fields, Unstorable>);
+pub struct Arguments {
+    pub(crate) fields: Result<Fields, Unstorable>,
+    /// No job of this call can be larger, so no argument needs more memory to be refused.
+    max_bytes: usize,
+}
 
 /// An argument that cannot be serialized, or cannot be deserialized again afterwards.
 pub(crate) struct Unstorable {
@@ -225,21 +229,20 @@ pub(crate) struct Unstorable {
 }
 
 impl Arguments {
-    /// Returns an empty list.
-    #[allow(clippy::new_without_default, reason = "made by the attribute's expansion only")]
-    pub fn new() -> Self {
-        Self(Ok(Fields::new()))
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        let fields = Ok(Fields::new());
+        Self { fields, max_bytes }
     }
 
     /// Serializes `value` and adds it under the name of `parameter`. If that fails, `self` keeps
     /// the error and ignores further arguments.
     pub fn with<T: Lent + ?Sized>(mut self, parameter: &Parameter<T>, value: &T) -> Self {
-        if let Ok(arguments) = &mut self.0 {
-            match (parameter.store)(value) {
+        if let Ok(arguments) = &mut self.fields {
+            match (parameter.store)(value, self.max_bytes) {
                 Ok(value) => drop(arguments.insert(parameter.name.to_owned(), value)),
                 Err(error) => {
                     let name = parameter.name;
-                    self.0 = Err(Unstorable { name, error });
+                    self.fields = Err(Unstorable { name, error });
                 }
             }
         }
@@ -259,7 +262,7 @@ mod tests {
     fn arguments_are_read_by_name() {
         const ID: Parameter<u64> = parameter("id");
         const NOTE: Parameter<Option<String>> = parameter("note");
-        let Ok(arguments) = Arguments::new().with(&ID, &7).with(&NOTE, &None).0 else {
+        let Ok(arguments) = Arguments::new(100).with(&ID, &7).with(&NOTE, &None).fields else {
             panic!("both can be stored");
         };
         let arguments = Stored(arguments);

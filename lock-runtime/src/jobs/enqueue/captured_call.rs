@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::hold::ambient::{Ambient, Invoker};
 use crate::jobs::declare::arguments::Arguments;
@@ -15,7 +16,11 @@ use crate::manager::LockManager;
 use crate::sync::Mutex;
 
 /// Receives the calls of the future that [`capture`] is polling.
-type Collector = Mutex<Vec<Result<CapturedCall, LockError>>>;
+pub(crate) struct Collector {
+    pub(crate) calls: Mutex<Vec<Result<CapturedCall, LockError>>>,
+    /// The `max_job_size` of the manager that the caller of [`capture`] may use.
+    pub(crate) max_bytes: Option<usize>,
+}
 
 /// Everything that a job is made of.
 pub(crate) struct CapturedCall {
@@ -28,11 +33,18 @@ pub(crate) struct CapturedCall {
 }
 
 /// Polls `call` once. `method` is the user's entry point, for the error message.
-pub(crate) fn capture(method: &'static str, call: impl Future) -> Result<CapturedCall, LockError> {
-    let collector = Arc::<Collector>::default();
+pub(crate) fn capture(
+    method: &'static str,
+    call: impl Future,
+    context: Option<&ManagerContext>,
+) -> Result<CapturedCall, LockError> {
+    let collector = Arc::new(Collector {
+        calls: Mutex::default(),
+        max_bytes: context.map(|context| context.settings.queue.max_payload_bytes),
+    });
     let ambient = Ambient::with(|ambient| ambient.invoker = Invoker::Enqueue(Arc::clone(&collector) as _));
     let has_ended = ambient.enter(|| pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready());
-    let mut calls = collector.lock();
+    let mut calls = collector.calls.lock();
     if has_ended && calls.len() == 1 {
         return calls.remove(0);
     }

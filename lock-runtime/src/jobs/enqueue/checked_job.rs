@@ -8,6 +8,7 @@ use super::due::Due;
 use crate::backend::jobs::{DueTime, NewJob};
 use crate::background::random::random_id;
 use crate::context::ManagerContext;
+use crate::encoding::Exceeded;
 use crate::error::LockError;
 use crate::job_id::JobId;
 use crate::jobs::declare::arguments::Stored;
@@ -48,11 +49,23 @@ pub(super) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(K
     let settings = &context.settings.queue;
     let key = call.key;
     let function = call.function;
-    let arguments = call.arguments.0.map_err(|unstorable| LockError::Unstorable {
+    let limit = settings.max_payload_bytes;
+    let too_large = |bytes| LockError::JobTooLarge {
         key: key.clone(),
-        argument: unstorable.name,
-        source: unstorable.error.into(),
-    })?;
+        bytes,
+        limit,
+    };
+    let arguments = call
+        .arguments
+        .fields
+        .map_err(|unstorable| match unstorable.error.downcast_ref() {
+            Some(Exceeded::Size) => too_large(limit.saturating_add(1)),
+            _ => LockError::Unstorable {
+                key: key.clone(),
+                argument: unstorable.name,
+                source: unstorable.error.into(),
+            },
+        })?;
     let mut trace = HashMap::new();
     if let Some(propagation) = &settings.propagation {
         propagation.inject(&mut trace);
@@ -64,12 +77,8 @@ pub(super) fn new_job(context: &ManagerContext, call: CapturedCall) -> Result<(K
     };
     let digest = function.coalesces.then(|| payload.digest());
     let payload = payload.encode();
-    if payload.len() > settings.max_payload_bytes {
-        return Err(LockError::JobTooLarge {
-            key,
-            bytes: payload.len(),
-            limit: settings.max_payload_bytes,
-        });
+    if payload.len() > limit {
+        return Err(too_large(payload.len()));
     }
     let job = NewJob {
         id: random_id(),

@@ -132,14 +132,14 @@ impl PreparedJob {
 
     /// `tied` is the lease of the transaction, which may have left its body.
     fn of(method: &'static str, call: impl Future, tied: Option<&Lease>) -> Result<Self, LockError> {
-        let mut call = capture(method, call)?;
-        let named = call.manager.take();
         let body = current();
         let default = LockManager::current();
-        let context = match (&named, tied.or(body.as_ref()), &default) {
-            (Some(manager), _, _) | (None, None, Some(manager)) => &*manager.0.context,
-            (None, Some(lease), _) => queue_of(lease),
-            (None, None, None) => return Err(LockError::NoManager { key: Some(call.key) }),
+        let of_default = default.as_ref().map(|manager| &*manager.0.context);
+        let ambient = tied.or(body.as_ref()).map(queue_of).or(of_default);
+        let mut call = capture(method, call, ambient)?;
+        let named = call.manager.take();
+        let Some(context) = named.as_ref().map(|manager| &*manager.0.context).or(ambient) else {
+            return Err(LockError::NoManager { key: Some(call.key) });
         };
         context.add_namespace(&mut call.key)?;
         let schema = context.capabilities.require_transactions(&call.key)?.clone();

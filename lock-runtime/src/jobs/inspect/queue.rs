@@ -188,7 +188,7 @@ impl Queue {
     }
 
     fn capture(&self, method: &'static str, call: impl Future) -> Result<CapturedCall, LockError> {
-        let mut call = capture(method, call)?;
+        let mut call = capture(method, call, Some(&self.manager.0.context))?;
         self.manager.0.context.add_namespace(&mut call.key)?;
         if call
             .manager
