@@ -7,6 +7,7 @@
 //! gives a different value once the field is removed.
 
 use std::collections::{HashMap, HashSet};
+use std::panic::catch_unwind;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -62,8 +63,9 @@ impl Format {
         }
     }
 
+    /// No release has written the text of a probe, so a type may also refuse it with a panic.
     fn rewrite<T: Serialize + DeserializeOwned>(self, text: &str) -> Option<String> {
-        self.write(&self.read::<T>(text)?)
+        catch_unwind(|| self.write(&self.read::<T>(text)?)).ok()?
     }
 }
 

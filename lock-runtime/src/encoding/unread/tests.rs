@@ -344,3 +344,22 @@ fn random_value_has_no_unread_field_until_one_is_added() {
     }
     assert!(edited > 200, "{edited}");
 }
+
+#[test]
+fn field_is_read_if_its_type_panics_without_it() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(from = "serde_json::Value")]
+    struct Price {
+        euros: u64,
+    }
+    impl From<serde_json::Value> for Price {
+        fn from(json: serde_json::Value) -> Self {
+            let euros = json["cents"].as_u64().unwrap() / 100;
+            Self { euros }
+        }
+    }
+
+    assert_unread::<Price>(&json!({"cents": 500}), None);
+    assert_unread::<Price>(&json!({"cents": 500, "note": "a"}), Some("note"));
+    assert_eq!(renamed_field::<Price>(r#"{"cents":500}"#), None);
+}
