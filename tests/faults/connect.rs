@@ -119,6 +119,39 @@ async fn connect_logs_in_as_user_from_url() {
 }
 
 #[tokio::test]
+async fn user_without_password_never_becomes_default_user() {
+    let server = RedisServer::start_with(|config| _ = config.set("user", "locker on nopass ~* &* +@all"));
+    let of_socket = format!("{}?user=locker", server.unix_url());
+    for url in [
+        server.url_with("locker:@", ""),
+        server.url_with("locker@", "?protocol=resp3"),
+        of_socket,
+    ] {
+        let manager = LockManager::connect(&url).await.unwrap();
+        works(&manager).await;
+        let clients = server.cli(&["CLIENT", "LIST"]);
+        assert_eq!(clients.matches("user=default").count(), 1, "{url}: {clients}");
+    }
+    names(&refused(&server.url_with("nobody:@", "")).await, "user");
+}
+
+#[tokio::test]
+async fn password_without_its_colon_gets_an_example() {
+    let server = with_password();
+    let error = refused(&server.url_with(&format!("{SECRET}@"), "")).await;
+    names(&error, "`redis://:password@host`");
+    let advised = server.url_with(&format!(":{SECRET}@"), "");
+    works(&LockManager::connect(advised).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn byte_order_mark_before_url_is_ignored() {
+    let server = RedisServer::start();
+    let url = format!("\u{feff}{}\r\n", server.url());
+    works(&LockManager::connect(url).await.unwrap()).await;
+}
+
+#[tokio::test]
 async fn connect_selects_database_from_url() {
     let server = RedisServer::start();
     let manager = LockManager::connect(&server.url_with("", "/3")).await.unwrap();

@@ -597,7 +597,8 @@ impl LockManagerBuilder {
     }
 }
 
-/// A URL that is read from a file or a secret often ends with a newline.
+/// A URL that is read from a file or a secret often ends with a newline, or begins with a
+/// byte-order mark.
 fn trimmed(url: impl Into<String>) -> String {
-    url.into().trim().to_owned()
+    url.into().trim_start_matches('\u{feff}').trim().to_owned()
 }

@@ -68,7 +68,7 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
         address,
         named_by: NamedBy::Url,
         tls,
-        login,
+        login: as_its_user(login),
         credentials: settings.credentials.clone(),
         resolver: settings.resolver.clone(),
         network: settings.network.clone(),
@@ -158,6 +158,14 @@ fn without_login() -> RedisConnectionInfo {
     RedisConnectionInfo::default().set_skip_set_lib_name()
 }
 
+/// Without a password, the client would send no login, and so become the user `default`.
+fn as_its_user(login: RedisConnectionInfo) -> RedisConnectionInfo {
+    match (login.username(), login.password()) {
+        (Some(_), None) => login.set_password(""),
+        _ => login,
+    }
+}
+
 /// One endpoint for each login that a sentinel may accept, in the order to try. Never empty. All
 /// endpoints have the same address.
 pub(crate) type Sentinel = Vec<Endpoint>;
@@ -189,6 +197,7 @@ pub(crate) fn sentinel(url: &Url, settings: &BackendSettings) -> Result<(Sentine
         }
     }
     let master = endpoint(&master_url, settings)?;
+    let sentinel_login = as_its_user(sentinel_login);
     let has_own_password = sentinel_login.password().is_some();
     let mut sentinel = vec![Endpoint {
         login: sentinel_login,
@@ -316,12 +325,16 @@ pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint
 fn wrong_part(failure: &BackendError, endpoint: &Endpoint) -> Option<LockError> {
     let address = endpoint.address();
     let missing = || {
-        let reason = format!("the server at {address} requires a password; add it to the URL");
+        let reason = format!(
+            "the server at {address} requires a password, or does not know the URL's user; write \
+             `redis://:password@host`, or `redis://user:password@host`"
+        );
         invalid("password", reason)
     };
     // The URL is not at fault if the login comes from the `credentials` callback.
     if is_login_refused(failure) && endpoint.credentials.is_none() {
-        if endpoint.login.password().is_none() {
+        // Such a user may be a password without its colon, so it is not named.
+        if endpoint.login.password().is_none_or(str::is_empty) {
             return Some(missing());
         }
         let user = endpoint.login.username().unwrap_or("default");
