@@ -200,6 +200,8 @@ fn namespace_with_stray_character_is_refused() {
     for (namespace, advice) in [
         ("shop:\r", "Unix line endings"),
         ("sh\u{1b}op:", "control character"),
+        ("shop: # as in the service", r#"write "shop:""#),
+        ("\"shop:\"\u{a0} #", r#"write "shop:""#),
         ("shop: ", r#"write "shop:""#),
         ("\u{a0}shop:", r#"write "shop:""#),
         ("\u{feff}shop:", r#"write "shop:""#),
@@ -213,7 +215,7 @@ fn namespace_with_stray_character_is_refused() {
         let text = error.to_string();
         assert!(text.contains(advice) && !text.contains(char::is_control), "{text}");
     }
-    for namespace in ["", "my shop:", "shop's:", "{shop}:", "注文:"] {
+    for namespace in ["", "my shop:", "shop#1:", "shop's:", "{shop}:", "注文:"] {
         connect(namespace).expect(namespace);
     }
 }

@@ -16,6 +16,14 @@ pub(super) fn check(namespace: &str) -> Result<(), String> {
             "the namespace {namespace:?} was not UTF-8; if it comes from a file such as `.env`, save that file as UTF-8"
         ));
     }
+    let mut before_hashes = namespace.match_indices('#').map(|(at, _)| &namespace[..at]);
+    if let Some(value) = before_hashes.find(|value| value.ends_with(char::is_whitespace)) {
+        return Err(format!(
+            "the namespace {namespace:?} has a comment, which Docker and systemd do not remove; move that to a line \
+             of its own, and write {:?}",
+            value.trim_matches(is_stray)
+        ));
+    }
     if namespace.starts_with(is_stray) || namespace.ends_with(is_stray) {
         return Err(format!(
             "the namespace {namespace:?} begins or ends with white space or a quote; write {:?}",
