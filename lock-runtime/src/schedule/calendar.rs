@@ -113,6 +113,11 @@ fn foreign_syntax(fields: &[&str]) -> Option<&'static str> {
 /// Returns what to write instead, if `fields` may mean something else to their author than to
 /// croner.
 fn ambiguity(fields: &[&str]) -> Option<&'static str> {
+    // Such a space turns five fields into six, and so hours into minutes.
+    let separators = ['/', ',', '-'];
+    if fields.iter().any(|field| field.trim_matches(separators) != *field) {
+        return Some("has a field that begins or ends with `/`, `,` or `-`; write each without spaces, as in `*/6`");
+    }
     let (second, [minute, hour, day, month, weekday]) = match *fields {
         [minute, hour, day, month, weekday] => (None, [minute, hour, day, month, weekday]),
         [second, minute, hour, day, month, weekday] | [second, minute, hour, day, month, weekday, "*"] => {
@@ -331,6 +336,13 @@ mod tests {
             ("Temporal", "0 9 * * MON 2027", "names"),
             ("Debian", "0 9 * * 1-5 /usr/bin/report", "`30 6 * * MON-FRI`"),
             ("the crate cron", "0 0 9 * * Monday", "three-letter names"),
+            ("a typo", "0 * /6 * * *", "`*/6`"),
+            ("a typo", "0 0 /6 * * *", "`*/6`"),
+            ("a typo", "0 */ 6 * * *", "write"),
+            ("a typo", "0 1, 13 * * *", "write"),
+            ("a typo", "0 1 ,13 * * *", "write"),
+            ("a typo", "0 9 -17 * * *", "write"),
+            ("a typo", "0 9- 17 * * *", "write"),
             ("Jenkins", "H/15 * * * *", "`30 6 * * MON-FRI`"),
         ] {
             let error = Calendar::parse(expression).err().expect(expression);
