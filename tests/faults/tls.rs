@@ -191,6 +191,26 @@ async fn self_signed_certificate_is_trusted_when_passed_as_ca() {
 }
 
 #[tokio::test]
+async fn certificate_as_an_editor_saves_it_works_or_error_names_cause() {
+    let (server, _folder, pem) = self_signed(&["127.0.0.1"]);
+    let for_windows = format!("\u{feff}{}", pem.replace('\n', "\r\n"));
+    let utf_16 = Vec::from_iter(for_windows.encode_utf16().flat_map(u16::to_le_bytes));
+    connect(&server, Tls::new().ca(for_windows)).await.unwrap();
+    for (file, cause) in [
+        (utf_16, "UTF-16"),
+        (pem.replace('\n', " ").into(), "line breaks"),
+        (pem.replace('\n', "").into(), "line breaks"),
+        (pem.replace('\n', "\\n").into(), "line breaks"),
+        (format!("  {}", pem.replace('\n', "\n  ")).into(), "indented"),
+        (pem[..100].into(), "complete"),
+        (KeyPair::generate().unwrap().serialize_pem().into(), "the right file"),
+    ] {
+        let error = connect(&server, Tls::new().ca(file)).await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{cause}: {error}");
+    }
+}
+
+#[tokio::test]
 async fn self_signed_certificate_must_match_host_name() {
     let (server, _folder, pem) = self_signed(&["redis.internal"]);
     let error = connect(&server, Tls::new().ca(pem)).await.unwrap_err();

@@ -655,6 +655,12 @@ fn error_says_why_password_file_gave_no_password() {
     let setup = Setup::without_tls();
     let error = || setup.manager("postgres://guarded@localhost:P/shop").unwrap_err();
     assert_says(&error(), "none was given");
+    setup.write(".pgpass", "");
+    let utf_16 = "\u{feff}*:*:*:guarded:s3cret\r\n"
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes);
+    fs::write(setup.home.path().join(".pgpass"), Vec::from_iter(utf_16)).unwrap();
+    assert_says(&error(), ".pgpass` is in UTF-16");
     setup.write(".pgpass", "*:*:*:cleartext:s3cret\\:?#\n");
     assert_says(&error(), ".pgpass` has none for this login");
     fs::set_permissions(setup.home.path().join(".pgpass"), Permissions::from_mode(0o644)).unwrap();

@@ -347,19 +347,9 @@ pub(super) fn load_identity(
     key: &Pem,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), LockError> {
     let key = read(key, "client's private key")?;
-    let is_encrypted = key.windows(9).any(|word| word == b"ENCRYPTED");
-    let parsed =
-        PrivateKeyDer::from_pem_slice(&without_byte_order_marks(&key)).or_else(|_| PrivateKeyDer::try_from(key));
-    let key = parsed.map_err(|_| {
-        if is_encrypted {
-            invalid(
-                "the client's private key is encrypted; decrypt it with \
-                 `openssl pkey -in client.key -out plain.key`",
-            )
-        } else {
-            invalid_pem("client's private key")
-        }
-    })?;
+    let text = without_byte_order_marks(&key);
+    let parsed = PrivateKeyDer::from_pem_slice(text.as_bytes()).or_else(|_| PrivateKeyDer::try_from(key));
+    let key = parsed.map_err(|_| invalid_pem("client's private key", &text))?;
     Ok((load_certificates(certificate, "client's certificate")?, key))
 }
 
@@ -377,22 +367,33 @@ fn read(pem: &Pem, what: &str) -> Result<Vec<u8>, LockError> {
 
 fn load_certificates(pem: &Pem, what: &str) -> Result<Vec<CertificateDer<'static>>, LockError> {
     let text = without_byte_order_marks(&read(pem, what)?);
-    match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
+    match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        _ => Err(invalid_pem(what)),
+        _ => Err(invalid_pem(what, &text)),
     }
 }
 
 /// The parser would skip a section that follows such a mark. A bundle that was joined from several
 /// files can have one before each section.
-fn without_byte_order_marks(pem: &[u8]) -> Vec<u8> {
-    String::from_utf8_lossy(pem).replace('\u{feff}', "").into_bytes()
+fn without_byte_order_marks(pem: &[u8]) -> String {
+    String::from_utf8_lossy(pem).replace('\u{feff}', "")
 }
 
-fn invalid_pem(what: &str) -> LockError {
-    invalid(format!(
-        "cannot parse the {what}; expected PEM, which begins with `-----BEGIN`"
-    ))
+fn invalid_pem(what: &str, text: &str) -> LockError {
+    let is_misplaced =
+        |line: &str| line.contains("-----") && !(line.starts_with('-') && line.matches("-----").count() == 2);
+    let cause = if text.contains("-\0-\0") {
+        "it is in UTF-16; save it as UTF-8"
+    } else if text.lines().any(is_misplaced) {
+        "it is indented or has lost its line breaks; put each `-----BEGIN` and `-----END` at the start of its own line"
+    } else if text.contains("ENCRYPTED") {
+        "it is encrypted; decrypt it with `openssl pkey -in client.key -out plain.key`"
+    } else if text.contains("-----BEGIN") {
+        "its PEM is damaged, or has something else; check that it is the right file, and complete"
+    } else {
+        "expected PEM, which begins with `-----BEGIN`"
+    };
+    invalid(format!("cannot parse the {what}: {cause}"))
 }
 
 pub(super) fn invalid_identity(error: Error) -> LockError {

@@ -455,7 +455,7 @@ impl Parameters {
         Err(self.invalid(
             "service",
             "names a service that was not found; define it in `~/.pg_service.conf`, or set `PGSERVICEFILE` to a \
-             readable file that defines it",
+             readable file in UTF-8 that defines it",
         ))
     }
 }

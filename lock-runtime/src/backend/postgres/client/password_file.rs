@@ -44,6 +44,7 @@ impl PasswordFile {
         let text = String::from_utf8_lossy(&bytes);
         match find(text.trim_start_matches('\u{feff}'), &self.login) {
             Some(password) => Ok(Some(password)),
+            None if text.contains('\0') => Err(problem("is in UTF-16; save it as UTF-8")),
             None => Err(problem(
                 "has none for this login; add a line `host:port:database:user:password`",
             )),
