@@ -5,7 +5,7 @@ use std::future::pending;
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::jobs::JobOutcome;
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase, in_schema};
+use lock_test_postgres::{PgBouncer, PostgresServer, TestDatabase};
 use lock_tests::traces::Traces;
 use lock_tests::{Proxy, TIMEOUT, eventually, spawn, until_renewed, within};
 use tokio::time::sleep;

@@ -172,6 +172,13 @@ async fn repair_keeps_locks_results_and_jobs_and_counts_them() {
 }
 
 #[tokio::test]
+async fn publication_without_replication_slot_is_no_obstacle() {
+    let server = PostgresServer::start();
+    server.sql("CREATE PUBLICATION reporting FOR ALL TABLES");
+    pay(&connect(&server.url()).await, 1).await.unwrap();
+}
+
+#[tokio::test]
 async fn install_under_publication_is_refused_and_its_advice_keeps_replication_running() {
     let mut primary = PostgresServer::start();
     let subscriber = PostgresServer::start();

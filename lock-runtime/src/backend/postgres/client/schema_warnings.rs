@@ -13,8 +13,8 @@ const CONTENTS: [(&str, &str); 3] = [
     ("job", "the jobs"),
 ];
 
-const PUBLICATIONS: &str =
-    "SELECT ARRAY(SELECT DISTINCT pubname::text FROM pg_publication_tables WHERE schemaname = 'distributed_lock')";
+const PUBLICATIONS: &str = "SELECT ARRAY(SELECT DISTINCT pubname::text FROM pg_publication_tables WHERE schemaname = 'distributed_lock' \
+     AND current_database() IN (SELECT database FROM pg_replication_slots))";
 
 /// `tables` are those among `objects`.
 pub(super) fn recreated(schema: &SchemaName, objects: &[String], tables: &[&str]) {

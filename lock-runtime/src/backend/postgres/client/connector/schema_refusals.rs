@@ -19,9 +19,11 @@ pub(super) fn gone(tables: &[&str]) -> BackendError {
     ))
 }
 
-/// Returns the publications of all tables. Finds none if the role may not read the catalog.
+/// Returns the publications of all tables, if a replication slot may be reading them. Finds none if
+/// the role may not read the catalog.
 pub(super) async fn publications(connection: &Connection) -> Vec<String> {
-    let query = "SELECT ARRAY(SELECT pubname::text FROM pg_publication WHERE puballtables)";
+    let query = "SELECT ARRAY(SELECT pubname::text FROM pg_publication WHERE puballtables \
+        AND current_database() IN (SELECT database FROM pg_replication_slots))";
     connection.select(query).await.unwrap_or_else(|failure| {
         tracing::debug!(reason = failure.reason, "skipped the check of publications");
         Vec::new()
