@@ -27,6 +27,12 @@ use crate::schedule::ticks::Ticks;
 /// The prefix of the keys under which this library stores its own data.
 pub const RESERVED_PREFIX: &str = crate::key::RESERVED_PREFIX;
 
+/// Escapes what would let `text` forge a line or control a terminal, as errors do with a key.
+#[must_use]
+pub fn printable(text: &str) -> String {
+    crate::key::Escaped(text).to_string()
+}
+
 /// Connects a manager for an operator. It acquires no locks, so it needs fewer permissions and does
 /// not wait for a restarted Redlock server. Its owner label is `user@host`, which a holder logs
 /// after a forced release.

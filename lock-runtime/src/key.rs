@@ -124,7 +124,7 @@ impl Key {
 }
 
 /// Shows a key so that it cannot forge a line of a log, or control a terminal.
-pub(crate) struct Escaped<'a>(&'a str);
+pub(crate) struct Escaped<'a>(pub(crate) &'a str);
 
 impl Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -139,7 +139,8 @@ impl Display for Escaped<'_> {
 
 /// Returns true for control characters, and for those that end a line or change its direction.
 fn must_be_escaped(character: char) -> bool {
-    character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// A fast hash of a lock's name, for use within this process. A collision must be harmless.

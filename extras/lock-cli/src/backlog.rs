@@ -7,6 +7,7 @@ use lock_runtime::jobs::JobState::Running;
 use lock_runtime::jobs::{JobId, Queue};
 use lock_runtime::{LockError, admin};
 
+use crate::output::quoted;
 use crate::server::Server;
 use crate::{CliError, confirm, one_namespace};
 
@@ -25,7 +26,10 @@ impl Backlog {
         let mut found = Vec::new();
         for (namespace, queue) in queues {
             if !queue.list(Running, 0, 1).await?.is_empty() {
-                eprintln!("some jobs in {namespace:?} have started; they are kept, even if their worker has died");
+                eprintln!(
+                    "some jobs in {namespace} have started; they are kept, even if their worker has died",
+                    namespace = quoted(namespace)
+                );
             }
             let job_ids = admin::waiting_jobs(queue).await?;
             if !job_ids.is_empty() {
@@ -39,10 +43,10 @@ impl Backlog {
     pub(crate) fn confirm(&self, server: &Server) -> Result<bool, CliError> {
         confirm::require_terminal("delete the jobs")?;
         Ok(confirm::ask(&format!(
-            "{} has waiting or scheduled jobs ({} in the namespace {:?}). Permanently delete all of them?",
+            "{} has waiting or scheduled jobs ({} in the namespace {}). Permanently delete all of them?",
             server.url,
             self.job_ids.len(),
-            self.namespace
+            quoted(&self.namespace)
         ))?)
     }
 

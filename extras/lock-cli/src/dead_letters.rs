@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use lock_runtime::admin;
 use lock_runtime::jobs::Queue;
 
+use crate::output::quoted;
 use crate::server::Server;
 use crate::{CliError, confirm, one_namespace};
 
@@ -38,8 +39,10 @@ impl DeadLetters {
     pub(crate) fn confirm(&self, server: &Server, action: &str, question: &str) -> Result<bool, CliError> {
         confirm::require_terminal(action)?;
         Ok(confirm::ask(&format!(
-            "{} has dead letters ({} in the namespace {:?}). {question}",
-            server.url, self.count, self.namespace
+            "{} has dead letters ({} in the namespace {}). {question}",
+            server.url,
+            self.count,
+            quoted(&self.namespace)
         ))?)
     }
 }

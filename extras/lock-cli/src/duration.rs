@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let duration = humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; write a time such as `30s`, `5m` or `1h 30m`"))?;
     // humantime reads `M` as months, so a lock that was meant for minutes would outlast any crash.
     if text
         .split(|letter: char| !letter.is_alphabetic())

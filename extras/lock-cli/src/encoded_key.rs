@@ -3,6 +3,7 @@
 use futures_util::stream::{self, StreamExt};
 use lock_runtime::Key;
 
+use crate::output::quoted;
 use crate::server::Candidate;
 
 /// All forms of a key with ten special characters.
@@ -18,7 +19,8 @@ pub(crate) async fn hint(candidates: &[Candidate]) -> Option<String> {
         if let Some(holder) = holders.into_iter().flatten().flatten().next() {
             let form = holder.key().as_str();
             return Some(format!(
-                "{form:?} is held; pass that key, because a template percent-encodes its values"
+                "{form} is held; pass that key, because a template percent-encodes its values",
+                form = quoted(form)
             ));
         }
     }

@@ -8,7 +8,7 @@ use lock_runtime::{LockError, LockManager};
 use serde_json::json;
 
 use crate::held::{Held, TITLES};
-use crate::output::{Table, print_line, report};
+use crate::output::{Table, print_line, quoted, report};
 use crate::server::Server;
 use crate::{CliError, Exit, confirm, one_namespace};
 
@@ -83,25 +83,32 @@ pub(crate) async fn forget(server: &Server, key: &str, yes: bool, as_json: bool)
             found.push(namespace);
         }
     }
-    let what = format!("{key:?} has a cached result or a schedule");
+    let what = format!("{key} has a cached result or a schedule", key = quoted(key));
     if let Some(namespace) = one_namespace::choose(found, String::as_str, &what)? {
         if !yes {
             confirm::require_terminal("delete the result")?;
-            let question =
-                format!("The work for {key:?} in the namespace {namespace:?} can then run again. Forget it?");
+            let question = format!(
+                "The work for {key} in the namespace {namespace} can then run again. Forget it?",
+                key = quoted(key),
+                namespace = quoted(&namespace)
+            );
             if !confirm::ask(&question)? {
                 return Ok(Exit::NothingDone);
             }
         }
         if server.in_namespace(&namespace)?.forget(key).await? {
             let line = format!(
-                "deleted the stored result of {key:?}; the function can run again, and a schedule counts as new"
+                "deleted the stored result of {key}; the function can run again, and a schedule counts as new",
+                key = quoted(key)
             );
             report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
             return Ok(Exit::Success);
         }
     }
-    eprintln!("no result is cached for {key:?} {server}, and it has no schedule");
+    eprintln!(
+        "no result is cached for {key} {server}, and it has no schedule",
+        key = quoted(key)
+    );
     Ok(Exit::NothingDone)
 }
 
@@ -112,5 +119,8 @@ async fn has_records(locks: &LockManager, key: &str) -> Result<bool, LockError> 
 }
 
 pub(crate) fn say_free(server: &Server, key: &str) {
-    eprintln!("{key:?} is not held {server}; run `distributed-lock list` to see the held locks");
+    eprintln!(
+        "{key} is not held {server}; run `distributed-lock list` to see the held locks",
+        key = quoted(key)
+    );
 }

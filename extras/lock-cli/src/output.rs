@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub(crate) use lock_runtime::admin::printable;
 use serde_json::Value;
 
 pub(crate) fn print_line(line: impl Display) -> io::Result<()> {
@@ -68,26 +69,16 @@ pub(crate) fn terminal_lines() -> Option<usize> {
     Some(USUAL)
 }
 
-/// Escapes control characters, so that text read from the server cannot manipulate the operator's
-/// terminal.
-pub(crate) fn printable(text: &str) -> String {
-    let mut printable = String::with_capacity(text.len());
-    for char in text.chars() {
-        // Also escape invisible characters that change the text direction.
-        if char.is_control() || (!char.is_ascii() && char.escape_debug().len() > 1) {
-            printable.extend(char.escape_default());
-        } else {
-            printable.push(char);
-        }
-    }
-    printable
+/// Shows a key or a namespace in a sentence. `{:?}` would escape the marks of many scripts.
+pub(crate) fn quoted(text: &str) -> String {
+    format!("\"{}\"", printable(text))
 }
 
 /// Quotes a part of a command that the operator is to paste. In double quotes, a shell would expand
 /// a `$`, and the command could change another key or namespace. A control character is written as
 /// `$'\x1b'`, which the terminal only shows, and the shell restores.
 pub(crate) fn shell_quoted(text: &str) -> String {
-    let quoted = |char: char| match char {
+    let escaped = |char: char| match char {
         '\'' => r"'\''".to_owned(),
         _ if char.is_control() => {
             let bytes = char.to_string().into_bytes().into_iter();
@@ -96,7 +87,7 @@ pub(crate) fn shell_quoted(text: &str) -> String {
         }
         _ => char.to_string(),
     };
-    format!("'{}'", text.chars().map(quoted).collect::<String>())
+    format!("'{}'", text.chars().map(escaped).collect::<String>())
 }
 
 /// Formats a duration in whole seconds, as in `3m 12s`.

@@ -15,7 +15,7 @@ use crate::backlog::Backlog;
 use crate::dead_letters::DeadLetters;
 use crate::held::owner_and_others;
 use crate::job_arguments::JobArguments;
-use crate::output::{Table, age, date, duration, print_line, printable, report, time_until, timestamp};
+use crate::output::{Table, age, date, duration, print_line, printable, quoted, report, time_until, timestamp};
 use crate::server::Server;
 use crate::{CliError, Exit, QueueChange};
 
@@ -135,7 +135,10 @@ pub(crate) async fn show(server: &Server, arguments: JobArguments, as_json: bool
     } else {
         Table::new(COUNT_TITLES).print(counts.iter().map(counts_row))?;
         for (namespace, problem) in &jobs.problems {
-            print_line(format!("\nProblem in {namespace:?}: {problem}"))?;
+            print_line(format!(
+                "\nProblem in {namespace}: {problem}",
+                namespace = quoted(namespace)
+            ))?;
         }
         let total = |count: fn(&QueueCounts) -> u64| counts.iter().map(|(_, counts)| count(counts)).sum();
         let heading = "Unfinished jobs, failing ones first, then the oldest";

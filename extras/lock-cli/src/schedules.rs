@@ -8,7 +8,7 @@ use lock_runtime::LockError;
 use lock_runtime::admin::{self, LastSuccess, Schedule, Search};
 use serde_json::{Value, json};
 
-use crate::output::{Table, age, date, duration, print_line, printable, report, timestamp};
+use crate::output::{Table, age, date, duration, print_line, printable, quoted, report, timestamp};
 use crate::server::{Candidate, Found, Server};
 use crate::{CliError, Exit, one_namespace};
 
@@ -152,7 +152,7 @@ pub(crate) async fn list(server: &Server, as_json: bool) -> Result<Exit, CliErro
         ];
         Table::new(titles).print(all.iter().map(Scheduled::row))?;
         for paused in all.iter().filter(|scheduled| scheduled.schedule.is_paused) {
-            print_line(format!("\nProblem with {:?}: {PAUSED}", paused.key))?;
+            print_line(format!("\nProblem with {}: {PAUSED}", quoted(&paused.key)))?;
         }
     }
     Ok(Exit::Success)
@@ -168,16 +168,23 @@ pub(crate) async fn retry(server: &Server, key: &str, as_json: bool) -> Result<E
             found.push(candidate);
         }
     }
-    let what = format!("{key:?} has a tick to retry");
+    let what = format!("{key} has a tick to retry", key = quoted(key));
     if let Some(candidate) = one_namespace::choose(found, |candidate| &candidate.namespace, &what)?
         && admin::retry_schedule(&candidate.locks, candidate.key.clone()).await?
     {
         let (namespace, key) = (candidate.namespace, candidate.key.as_str());
-        let line = format!("a running replica will retry {key:?} in the namespace {namespace:?} within a minute");
+        let line = format!(
+            "a running replica will retry {key} in the namespace {namespace} within a minute",
+            key = quoted(key),
+            namespace = quoted(&namespace)
+        );
         report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
         return Ok(Exit::Success);
     }
-    eprintln!("{key:?} has no failed tick {server}; run `distributed-lock schedules` to see the schedules");
+    eprintln!(
+        "{key} has no failed tick {server}; run `distributed-lock schedules` to see the schedules",
+        key = quoted(key)
+    );
     Ok(Exit::NothingDone)
 }
 

@@ -12,6 +12,7 @@ use lock_runtime::admin::{self, Namespaces, RESERVED_PREFIX, Search, SearchPage}
 use lock_runtime::{Key, LockError, LockManager, LockManagerBuilder, postgres};
 
 use crate::held::Held;
+use crate::output::quoted;
 use crate::{CliError, mysql, redacted_url};
 
 const DEFAULT_NAMESPACE: &str = "lock:";
@@ -108,30 +109,43 @@ impl ServerArgs {
         Ok(builder.namespace(self.namespace().as_deref().unwrap_or(DEFAULT_NAMESPACE)))
     }
 
-    /// Returns the namespaces in use, if none was specified and the default one is not among them.
-    /// This is only advice, so an error ends the search.
+    /// Fails if no namespace was specified, and the server has only others than the default. After a
+    /// search that has failed or taken too long, returns a warning instead.
     #[cfg_attr(not(unix), allow(dead_code, reason = "only `run` needs it"))]
-    pub(crate) async fn other_namespaces(&self, key: &str) -> BTreeSet<String> {
-        let mut found = BTreeSet::new();
+    pub(crate) async fn check_default_namespace(&self, key: &str) -> Result<Option<String>, CliError> {
         if self.namespace().is_some() || self.is_mysql() {
-            return found;
+            return Ok(None);
         }
+        let mut found = BTreeSet::new();
         let search = async {
             // An operator's manager does not put its namespace into use.
             let locks = admin::connect(self.builder().await.ok()?, "run").await.ok()?;
             let all = Namespaces::of(&locks).ok()??;
             if all.has_fences(&[DEFAULT_NAMESPACE, key].concat()).await.ok()? {
-                return None;
+                return Some(());
             }
             let mut pages = all.search(Search::Namespaces);
-            while !found.contains(DEFAULT_NAMESPACE) {
-                found.extend(pages.try_next().await.ok()??.namespaces);
+            while !found.contains(DEFAULT_NAMESPACE)
+                && let Some(page) = pages.try_next().await.ok()?
+            {
+                found.extend(page.namespaces);
             }
-            found.clear();
             Some(())
         };
-        let _incomplete = tokio::time::timeout(SEARCH_TIMEOUT, search).await;
-        found
+        let is_complete = matches!(tokio::time::timeout(SEARCH_TIMEOUT, search).await, Ok(Some(())));
+        if found.is_empty() || found.contains(DEFAULT_NAMESPACE) {
+            return Ok(None);
+        }
+        let advice = format!(
+            "the server has locks in {}, which a lock in the default namespace does not exclude; set LOCK_NAMESPACE or \
+             `--namespace` as in your application, or pass `--namespace {DEFAULT_NAMESPACE}` for the default",
+            Vec::from_iter(found.iter().map(|name| quoted(name))).join(", ")
+        );
+        if is_complete {
+            Err(CliError::Usage(advice))
+        } else {
+            Ok(Some(advice))
+        }
     }
 
     /// Returns the SQL of the schema that the other commands would use.
@@ -159,7 +173,7 @@ impl ServerArgs {
             return Err(CliError::Usage(missing.to_owned()));
         };
         // The builder trims it too, but the CLI reads and extends it before that.
-        let url = url.trim();
+        let url = url.trim_start_matches('\u{feff}').trim();
         if url.starts_with("memory:") {
             let hidden =
                 "memory:// locks exist only inside one process, so the CLI cannot see them; pass the URL of a server";
@@ -192,7 +206,9 @@ impl Server {
         let found = self.find_all(Search::Namespaces).await?.namespaces;
         match found.iter().find(|name| name.starts_with(named)) {
             Some(similar) if !found.contains(named) => Err(CliError::Usage(format!(
-                "there is no namespace {named:?} on the server; did you mean {similar:?}?"
+                "there is no namespace {named} on the server; did you mean {similar}?",
+                named = quoted(named),
+                similar = quoted(similar)
             ))),
             Some(_) | None => Ok(()),
         }
@@ -455,7 +471,7 @@ impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "on {}", self.url)?;
         match &self.named {
-            Some(namespace) => write!(f, " in the namespace {namespace:?}"),
+            Some(namespace) => write!(f, " in the namespace {namespace}", namespace = quoted(namespace)),
             None => Ok(()),
         }
     }

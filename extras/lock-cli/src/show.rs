@@ -12,7 +12,7 @@ use crate::held::{Held, TITLES};
 use crate::hold_status::{Status, is_standby};
 use crate::holders::{explain_tie, say_free};
 use crate::job_arguments::JobArguments;
-use crate::output::{Table, date, duration, print_line, printable, timestamp};
+use crate::output::{Table, date, duration, print_line, printable, quoted, timestamp};
 use crate::queue::{
     self, MAX_SEARCHED, Unfinished, dead_letter_json, print_dead_letters, print_jobs, print_scheduled, scheduled_json,
 };
@@ -106,15 +106,15 @@ async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec<String>), 
         }
         if report.scheduled_jobs.is_incomplete {
             warnings.push(format!(
-                "searched only the next {MAX_SEARCHED} scheduled jobs in the namespace {:?}; this key may have later ones",
-                report.candidate.namespace
+                "searched only the next {MAX_SEARCHED} scheduled jobs in the namespace {}; this key may have later ones",
+                quoted(&report.candidate.namespace)
             ));
         }
         if report.dead_letters.is_incomplete {
             warnings.push(format!(
-                "searched only the latest {MAX_SEARCHED} dead letters in the namespace {:?}; this key may have older \
+                "searched only the latest {MAX_SEARCHED} dead letters in the namespace {}; this key may have older \
                  dead letters",
-                report.candidate.namespace
+                quoted(&report.candidate.namespace)
             ));
         }
         reports.extend((!report.is_empty()).then_some(report));
@@ -225,7 +225,11 @@ impl Report {
         let key = self.candidate.key.as_str();
         match &self.held {
             Some(held) => print_holder(held)?,
-            None => print_line(format!("nobody holds {key:?} in the namespace {namespace:?}"))?,
+            None => print_line(format!(
+                "nobody holds {key} in the namespace {namespace}",
+                key = quoted(key),
+                namespace = quoted(namespace)
+            ))?,
         }
         if let Some(result) = &self.result {
             print_result(result, with_value)?;

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use lock_runtime::jobs::JobId;
-use lock_runtime::{Key, LockManager, admin};
+use lock_runtime::{Key, LockError, LockManager, admin};
 use serde_json::Value;
 
 use super::{Refusal, Site, failed};
@@ -18,7 +18,7 @@ pub(super) async fn release(State(site): State<Arc<Site>>, Json(target): Json<Va
     let key = Key::from(target["key"].as_str().unwrap_or_default());
     let is_released = match locks.inspect(&key).await.map_err(failed)? {
         Some(holder) if target["id"] == site.holder_ids.of(&holder) => {
-            admin::force_release(&locks, &holder).await.map_err(failed)?
+            admin::force_release(&locks, &holder).await.map_err(in_doubt)?
         }
         Some(_) | None => false,
     };
@@ -32,7 +32,7 @@ pub(super) async fn retry(State(site): State<Arc<Site>>, Json(target): Json<Valu
         let invalid = "the field `id` is not a valid job ID\n";
         return Err((StatusCode::BAD_REQUEST, invalid.to_owned()));
     };
-    let is_retried = queue.retry(job_id).await.map_err(failed)?;
+    let is_retried = queue.retry(job_id).await.map_err(in_doubt)?;
     let status = finish(&site, is_retried)?;
     // The job runs in any case, so an error would mislead the operator.
     Ok(match admin::announce(&queue, "1 retried").await {
@@ -49,6 +49,13 @@ fn manager(site: &Site, target: &Value) -> Result<LockManager, Refusal> {
     }
     let namespace = target["namespace"].as_str().unwrap_or_default();
     site.server.in_namespace(namespace).map_err(failed)
+}
+
+/// A request that got no reply may have been applied, or still be on its way.
+fn in_doubt(error: LockError) -> Refusal {
+    failed(format!(
+        "this may have taken effect, so check the list before you repeat it ({error})"
+    ))
 }
 
 fn finish(site: &Site, is_changed: bool) -> Result<StatusCode, Refusal> {

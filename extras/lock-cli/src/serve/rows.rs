@@ -44,14 +44,23 @@ fn with_target(mut row: Value) -> Value {
     row
 }
 
-/// Escapes the control characters of all text in `json`, as the CLI's tables do.
+/// Escapes the control characters of all text in `json`, as the CLI's tables do. An error keeps its
+/// lines, because it may have a stack trace.
 pub(super) fn escape(json: &mut Value) {
     match json {
         Value::String(text) => *text = printable(text),
         Value::Array(items) => items.iter_mut().for_each(escape),
         Value::Object(fields) => {
-            let shown = fields.iter_mut().filter(|(name, _)| *name != TARGET);
-            shown.for_each(|(_, value)| escape(value));
+            for (name, value) in fields {
+                match (name.as_str(), value) {
+                    (TARGET, _) => {}
+                    ("error", Value::String(text)) => {
+                        let lines = text.lines().map(|line| printable(&line.replace('\t', "    ")));
+                        *text = Vec::from_iter(lines).join("\n");
+                    }
+                    (_, value) => escape(value),
+                }
+            }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }

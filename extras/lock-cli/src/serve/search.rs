@@ -4,18 +4,19 @@ use std::collections::BTreeSet;
 
 use lock_runtime::admin;
 use lock_runtime::jobs::{JobState, QueueCounts};
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use super::rows::MOST_LOCKS;
 use super::{Site, rows};
+use crate::CliError;
 use crate::held::Held;
-use crate::output::printable;
+use crate::output::{printable, quoted};
 use crate::queue::{self, MAX_LISTED, MAX_SEARCHED, Unfinished, scheduled_json};
 use crate::schedules::Scheduled;
 use crate::server::Candidate;
 use crate::show::{Failures, as_warnings, or_empty, result_fields};
 use crate::watch::Oldest;
-use crate::{CliError, encoded_key};
 
 pub(super) struct Search<'a> {
     site: &'a Site,
@@ -94,7 +95,8 @@ impl<'a> Search<'a> {
             });
             if !scheduled.await? {
                 self.warnings.push(format!(
-                    "searched only the next {MAX_SEARCHED} scheduled jobs in the namespace {namespace:?}"
+                    "searched only the next {MAX_SEARCHED} scheduled jobs in the namespace {namespace}",
+                    namespace = quoted(namespace)
                 ));
             }
             // `read_key` gets the jobs of the key itself from an index, in the order in which they
@@ -116,8 +118,9 @@ impl<'a> Search<'a> {
                 > MAX_SEARCHED
             {
                 self.warnings.push(format!(
-                    "searched only {MAX_SEARCHED} unfinished jobs of each state in the namespace {namespace:?} for \
-                     longer keys"
+                    "searched only {MAX_SEARCHED} unfinished jobs of each state in the namespace {namespace} for \
+                     longer keys",
+                    namespace = quoted(namespace)
                 ));
             }
         }
@@ -153,12 +156,9 @@ impl<'a> Search<'a> {
             exact: lock_rows(&self.exact_locks, self.exact_locks.len()),
             longer: lock_rows(&longer, longer_count),
         };
-        if self.exact_locks.is_empty() && longer.is_empty() {
-            self.warnings.extend(encoded_key::hint(&candidates).await);
-            if text.trim() != text {
-                self.warnings
-                    .push("the search begins or ends with white space, which counts".to_owned());
-            }
+        if self.exact_locks.is_empty() && longer.is_empty() && text.trim() != text {
+            self.warnings
+                .push("the search begins or ends with white space, which counts".to_owned());
         }
         Ok(json!({
             "search": text,
@@ -225,21 +225,22 @@ impl Matches {
         json!({
             "count": self.exact.count + self.longer.count,
             "exact_count": self.exact.count,
+            "exact_rows": self.exact.listed.len(),
             "rows": Value::from_iter(self.exact.listed.into_iter().chain(self.longer.listed)),
         })
     }
 }
 
-/// Compares the search `text` with a key. The text may begin with the namespace, and may have the
-/// escapes with which the page shows control characters.
+/// Compares the search `text` with a key. The text may begin with the namespace, have the escapes
+/// with which the page shows control characters, or have a template's values as they were passed.
 fn compare(text: &str, namespace: &str, key: &str) -> Option<Match> {
-    let shown = printable(key);
+    let forms = [key, &printable(key), &percent_decode_str(key).decode_utf8_lossy()];
     let mut found = None;
     for text in [Some(text), text.strip_prefix(namespace)].into_iter().flatten() {
-        if key == text || shown == text {
+        if forms.contains(&text) {
             return Some(Match::Exact);
         }
-        if key.starts_with(text) || shown.starts_with(text) {
+        if forms.iter().any(|form| form.starts_with(text)) {
             found = Some(Match::Longer);
         }
     }
@@ -264,6 +265,9 @@ mod tests {
             ("order:7", "order:70", Some(Match::Longer)),
             ("shop:", "order:7", Some(Match::Longer)),
             ("a\\t", "a\tb", Some(Match::Longer)),
+            ("user:Anna Smith", "user:Anna%20Smith", Some(Match::Exact)),
+            ("user:Anna S", "user:Anna%20Smith", Some(Match::Longer)),
+            ("user:Anna%20S", "user:Anna%20Smith", Some(Match::Longer)),
             ("order:7 ", "order:7", None),
             ("sho", "order:7", None),
             ("7", "order:7", None),

@@ -5,13 +5,13 @@
 use lock_tests::RedisServer;
 use lock_tests::process::command;
 
-use crate::support::{program, run, web_1};
+use crate::support::{SCRIPTS, program, run, web_1};
 
 #[test]
-fn namespace_with_carriage_return_is_refused() {
+fn namespace_with_carriage_return_or_comment_is_refused() {
     let server = RedisServer::start();
     for arguments in [&["run", "job", "--", "true"][..], &["list"]] {
-        for (namespace, code) in [("shop:\r", 2), ("shop:", 0)] {
+        for (namespace, code) in [("shop:\r", 2), ("shop: # as in the service", 2), ("shop:", 0)] {
             let mut program = program(&server.url(), arguments);
             let output = program.env("LOCK_NAMESPACE", namespace).output().unwrap();
             assert_eq!(output.status.code(), Some(code), "{output:?}");
@@ -21,12 +21,12 @@ fn namespace_with_carriage_return_is_refused() {
 
 #[test]
 fn url_is_trimmed_before_its_scheme_is_read() {
-    let output = run(" memory://\n", &["list"]);
+    let output = run("\u{feff} memory://\n", &["list"]);
     assert!(output.errors.contains("only inside one process"), "{output:?}");
 }
 
 #[test]
-fn capital_m_is_refused_in_every_duration() {
+fn every_duration_refuses_other_formats_with_an_example() {
     let server = RedisServer::start();
     for line in [
         "run --ttl TIME a -- true",
@@ -40,6 +40,11 @@ fn capital_m_is_refused_in_every_duration() {
         let refused = with("5M");
         assert_eq!(refused.code, 2, "{line}: {refused:?}");
         assert!(refused.errors.contains("write `m` for minutes"), "{refused:?}");
+        let foreign = with("PT5M");
+        assert!(
+            foreign.code == 2 && foreign.errors.contains("such as `30s`, `5m`"),
+            "{foreign:?}"
+        );
         let accepted = with("5m");
         assert!(accepted.code < 2, "{line}: {accepted:?}");
     }
@@ -72,4 +77,30 @@ async fn control_characters_of_key_do_not_reach_terminal() {
     let advised = shell.env("LOCK_URL", &url).output().unwrap();
     assert!(advised.status.success(), "{advised:?}");
     assert!(locks.inspect(KEY).await.unwrap().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_in_any_script_is_shown_as_it_was_typed() {
+    let server = RedisServer::start();
+    let url = server.url();
+    let locks = web_1(&server).await;
+    for key in SCRIPTS {
+        let _held = locks.lock(key).acquire().await.unwrap();
+        let release = ["release", key, "--yes"];
+        for arguments in [
+            &["list"][..],
+            &["show", key],
+            &["run", key, "--", "true"],
+            &release,
+            &release,
+            &["show", key],
+        ] {
+            let output = run(&url, arguments);
+            let text = format!("{}{}", output.output, output.errors);
+            assert!(
+                text.contains(key) && !text.contains("\\u{"),
+                "{arguments:?}: {output:?}"
+            );
+        }
+    }
 }

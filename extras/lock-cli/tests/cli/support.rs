@@ -13,6 +13,9 @@ use tokio::task::JoinHandle;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls};
 
+/// Keys with combining marks, joiners and spaces that Rust's `Debug` would escape.
+pub(crate) const SCRIPTS: [&str; 5] = ["नमस्ते", "น้ำแข็ง", "می\u{200c}خواهم", "山田\u{3000}太郎", "❤\u{fe0f}"];
+
 /// Builds the command line for the server at `url`.
 pub(crate) fn program(url: &str, arguments: &[&str]) -> Command {
     let mut command = process::command(env!("CARGO_BIN_EXE_distributed-lock"));

@@ -36,15 +36,14 @@ impl<'a> Acquirer<'a> {
     }
 
     pub(super) async fn connect(&self, server: &ServerArgs) -> Result<LockManager, Failure> {
-        let others = server.other_namespaces(&self.args.key).await;
-        if !others.is_empty() {
-            say(format_args!(
-                "warning: the server has locks in {others:?}, but this one is in the new namespace \"lock:\", and \
-                 excludes none of them; pass `--namespace`, or set LOCK_NAMESPACE"
-            ));
-        }
-        self.retry_in_outage(async || Ok(server.builder().await?.connect().await?))
-            .await
+        // Each attempt checks, because an outage ends the search.
+        let connect = async || {
+            if let Some(warning) = server.check_default_namespace(&self.args.key).await? {
+                say(format_args!("warning: {warning}"));
+            }
+            Ok(server.builder().await?.connect().await?)
+        };
+        self.retry_in_outage(connect).await
     }
 
     /// Returns a lease with nearly its full ttl, or `None` if the command is to be skipped.

@@ -6,8 +6,6 @@ const base = location.origin + location.pathname.replace(/\/*$/, "/");
 const POLL_MS = 1000;
 // A snapshot counts as current up to this age.
 const CURRENT_SECONDS = 4;
-// Longer than a double click or a double tap.
-const GESTURE_MS = 1000;
 const NOTICE_MS = 15000;
 // This HTTP status is no failure, because the first read for a search can be slow.
 const STILL_READING = 504;
@@ -16,10 +14,11 @@ const STILL_READING = 504;
 let snapshot = null;
 // Why the last request for a snapshot has failed, if it has.
 let failure = "";
-let search = "";
+// The search and the place on the page are in the browser's history, so that a reload keeps them.
+let search = new URLSearchParams(location.search).get("search") ?? "";
+const place = history.state?.top;
 let lastRequest = null;
-// The buttons whose change is under way. No row moves meanwhile, so the second half of a double
-// click meets the same button.
+// The buttons whose change is under way.
 const pressed = new Set();
 let noticeTimer = null;
 
@@ -42,7 +41,8 @@ async function refresh() {
   // `performance.now()` may stop while the computer sleeps.
   const request = lastRequest = { search, sentAt: Date.now() };
   const { text, error, status } = await post("state", search, 10000);
-  if (request !== lastRequest || pressed.size > 0) return;
+  if (request !== lastRequest) return;
+  const isFirst = !snapshot;
   if (!error) {
     failure = "";
     const state = JSON.parse(text);
@@ -55,6 +55,14 @@ async function refresh() {
     failure = error;
   }
   drawAge();
+  if (isFirst && snapshot) returnToPlace();
+}
+
+// The browser has tried that too early, while the lists were empty.
+function returnToPlace() {
+  if (place === undefined) $(location.hash.slice(1))?.scrollIntoView();
+  else scrollTo(0, place);
+  onscrollend = () => history.replaceState({ top: scrollY }, "");
 }
 
 function drawAge() {
@@ -81,37 +89,41 @@ function drawAge() {
   document.documentElement.style.scrollPaddingTop = `${$("bar").offsetHeight + 8}px`;
 }
 
+// A failure stays until the next notice, or a click on it.
 function notify(message, hasFailed) {
   setText("notice", message);
   $("notice").classList.toggle("failed", hasFailed);
   clearTimeout(noticeTimer);
-  noticeTimer = setTimeout(() => setText("notice", ""), NOTICE_MS);
+  if (!hasFailed) noticeTimer = setTimeout(() => setText("notice", ""), NOTICE_MS);
 }
 
-async function change(part, { path, target, question, message = "" }) {
-  if (question && !confirm(question)) return;
+// Every button asks first, because its row may have just moved under the pointer.
+async function change(part, { path, target, question, message }) {
+  if (!confirm(`Server: ${snapshot.server}\n${question}`)) return;
   pressed.add(part);
   part.disabled = true;
-  // A question has ended the gesture already.
-  const gesture = sleep(question ? 0 : GESTURE_MS);
-  const { text: note, error } = await post(path, target, 30000);
+  const { text: note, error, status } = await post(path, target, 30000);
   if (error) {
-    notify(`${part.textContent} of ${part.parentElement.firstChild.textContent}: ${error}`, true);
+    const doubt = status ? "" : "this may have taken effect, but ";
+    notify(`${part.textContent} of ${part.parentElement.firstChild.textContent}: ${doubt}${error}`, true);
   } else {
     notify(note ? `${message} ${note}` : message, false);
   }
-  await gesture;
-  pressed.delete(part);
   await refresh();
+  pressed.delete(part);
 }
 
 // White space is not trimmed, because it can be part of a key.
 function lookUp() {
   search = $("key").value;
+  history.replaceState(history.state, "", location.pathname + (search && `?${new URLSearchParams({ search })}`) + location.hash);
   drawFound();
   refresh();
 }
 
+history.scrollRestoration = "manual";
+$("key").value = search;
+$("notice").onclick = () => getSelection().isCollapsed && setText("notice", "");
 $("lookup").onsubmit = event => {
   event.preventDefault();
   lookUp();

@@ -28,8 +28,21 @@ function keyText(element, value) {
   text(element, "name", value).classList.toggle("framed", value !== value.trim());
 }
 
-// Gives a row its button. `action` has the `path` and `target` of the request, and a `question` to
-// ask before it or a `message` to show after it.
+// Shows the first line of an error. The rest, such as a stack trace, unfolds.
+function errorText(element, error) {
+  const [, first, rest] = error.match(/^\s*(.{0,300})\n?([^]*)$/u);
+  text(element, "error", first).classList.add("alarm");
+  let details = element.querySelector("details");
+  if (!details) {
+    details = element.appendChild(document.createElement("details"));
+    details.appendChild(document.createElement("summary")).textContent = "Rest of the error";
+  }
+  details.hidden = !rest;
+  text(details, "trace", rest);
+}
+
+// Gives a row its button. `action` has the `path` and `target` of the request, a `question` to ask
+// before it, and a `message` to show after it.
 function button(element, label, action) {
   if (!snapshot.allow_changes) return;
   const part = element.querySelector("button") ?? element.appendChild(document.createElement("button"));
@@ -95,8 +108,9 @@ function showLock(element, lock) {
     hold_at_least: `The call of ${owner} may run again too early, or may still be writing.`,
     open_tie: "The lock will stay held until its tied transaction ends.",
   }[lock.status] ?? `${owner} may be writing now.`;
-  const question = `Server: ${snapshot.server}\nNamespace: ${lock.namespace || "(none)"}\n${risk} Force-release ${lock.key}?`;
-  button(element, "Release", { path: "release", target: lock.target, question });
+  const question = `Namespace: ${lock.namespace || "(none)"}\n${risk} Force-release ${lock.key}?`;
+  const message = `Released ${lock.key}, held by ${owner}.`;
+  button(element, "Release", { path: "release", target: lock.target, question, message });
 }
 
 function jobState(job) {
@@ -110,7 +124,7 @@ function showJob(element, job) {
   keyText(element, job.key);
   text(element, "time", `enqueued ${duration(secondsSince(job.enqueued_at))} ago`);
   text(element, "more", `Job ${job.function ?? "?"} · ${jobState(job)} · ${job.attempts_made} of ${job.max_attempts} attempts · ${namespace(job)}`);
-  text(element, "error", job.error ?? "").classList.add("alarm");
+  errorText(element, job.error ?? "");
   text(element, "job-id", `ID ${job.id}`);
 }
 
@@ -126,24 +140,26 @@ function showDeadLetter(element, job) {
   const name = `${job.function ?? "?"} ${job.key}`;
   keyText(element, name);
   text(element, "time", `dead for ${duration(job.dead_seconds)}`);
-  text(element, "more", `Dead letter · ${job.cause}: ${job.error ?? ""} · ${namespace(job)}`);
+  text(element, "more", `Dead letter · ${namespace(job)}`);
+  errorText(element, `${job.cause}: ${job.error ?? ""}`);
   text(element, "job-id", `ID ${job.id}`);
   const message = `Retried ${name} in ${namespace(job)} (ID ${job.id}).`;
-  button(element, "Retry", { path: "retry", target: job.target, message });
+  const question = `Namespace: ${job.namespace || "(none)"}\nRetry ${name} (ID ${job.id})?`;
+  button(element, "Retry", { path: "retry", target: job.target, question, message });
 }
 
 function showSchedule(element, schedule) {
   const success = schedule.last_success;
   const succeeded = success ? `last success ${duration(secondsSince(success.finished_at))} ago on ${success.owner}` : "no success yet";
   const problem = {
-    failing: `${schedule.error} (${schedule.attempts} ${schedule.attempts === 1 ? "attempt" : "attempts"} for the tick ${schedule.tick})`,
+    failing: `${schedule.error}`.replace(/$/m, ` (${schedule.attempts} ${schedule.attempts === 1 ? "attempt" : "attempts"} for the tick ${schedule.tick})`),
     late: "A tick is overdue: no replica runs this schedule, or its lock has been held for too long.",
     paused: "Its last tick is in the future, because the server's clock was ahead. To resume it, run `distributed-lock forget` with its key.",
   }[schedule.status];
   keyText(element, schedule.key);
   text(element, "time", schedule.status);
   text(element, "more", `Schedule ${schedule.schedule} · ${succeeded} · ${namespace(schedule)}`);
-  text(element, "error", problem ?? "").classList.add("alarm");
+  errorText(element, problem ?? "");
 }
 
 function showQueue(element, queue) {
@@ -166,4 +182,8 @@ function showDeadCount(element, queue) {
 function showResult(element, result) {
   keyText(element, result.key);
   text(element, "more", `Cached result of ${result.function ?? "a call"} · kept for ${duration(result.remaining_seconds)} · ${namespace(result)}`);
+}
+
+function showHeading(element, heading) {
+  text(element, "heading", heading.key);
 }

@@ -34,6 +34,7 @@ const besides = count => count > 0 ? `, besides ${count} under Problems` : "";
 function drawSections() {
   document.title = `Locks on ${snapshot.server}`;
   setText("server", snapshot.server + (snapshot.namespace === null ? "" : ` · ${namespace(snapshot)}`));
+  $("read-only").hidden = snapshot.allow_changes;
   drawFound();
   drawProblems();
   drawLocks();
@@ -94,13 +95,14 @@ function countFound({ count, exact_count: exact, rows }, kind) {
     exact > 0 && exact < count && `${exact} with exactly this key`,
     rows.length < count && `${rows.length} listed`,
   ].filter(Boolean).join(", ");
-  return count > 0 && `${count} ${kind}${count === 1 ? "" : "s"}` + (details && ` (${details})`);
+  return count > 0 && `${count} ${kind}${count === 1 ? "" : "s"}` + (exact ? "" : " with a longer key") + (details && ` (${details})`);
 }
 
 function drawFound() {
   $("found").hidden = !search;
   if (!search || snapshot?.search !== search) {
     setText("found-title", `Looking up ${search}…`);
+    setText("found-verdict", "");
     setText("found-notes", "");
     return fill("found-items");
   }
@@ -114,10 +116,14 @@ function drawFound() {
     [showScheduledJob, found.scheduled_jobs, "scheduled job"],
   ];
   setText("found-title", `Results for ${found.search} at ${new Date(snapshot.readAt).toLocaleTimeString()}`);
+  setText("found-verdict", `${found.search} is ${found.locks.exact_count ? "held" : "not held"}.`);
   setText("found-notes", [
     !found.locks.count && "No held lock begins with this text.",
     kinds.map(([, matches, kind]) => countFound(matches, kind)).filter(Boolean).join(" · "),
     ...found.warnings.map(warning => `Note: ${warning}.`),
   ].filter(Boolean).join("\n"));
-  fill("found-items", ...kinds.map(([showItem, matches]) => [showItem, matches.rows]));
+  const exact = kinds.map(([showItem, { rows, exact_rows: count }]) => [showItem, rows.slice(0, count)]);
+  const longer = kinds.map(([showItem, { rows, exact_rows: count }]) => [showItem, rows.slice(count)]);
+  const hasLonger = longer.some(([, rows]) => rows.length > 0);
+  fill("found-items", ...exact, [showHeading, hasLonger ? [{ key: "Longer keys" }] : []], ...longer);
 }

@@ -1,5 +1,6 @@
 //! `distributed-lock serve`: the page in a real browser, and access control.
 
+mod on_call;
 mod outage;
 mod search;
 
@@ -88,6 +89,7 @@ async fn read_only_page_shows_waiters_and_jobs_without_buttons() {
         until_shown(page, shown).await;
     }
     assert!(page.find_all(Locator::Css("button")).await.unwrap().is_empty());
+    until_shown(page, "--allow-changes").await;
     guard.release().await.unwrap();
     drop(waiting.await.unwrap().unwrap());
     until_gone(page, "<b>job</b>").await;
@@ -344,6 +346,7 @@ async fn buttons_retry_dead_letter_and_release_lock() {
         page.find(Locator::XPath(&button)).await.unwrap().click().await.unwrap();
     };
     click("mail:7").await;
+    page.accept_alert().await.unwrap();
     until_gone(page, "the mail server refuses 7").await;
     assert_eq!(locks.queue().counts().await.unwrap().due, 1);
 
@@ -356,7 +359,7 @@ async fn buttons_retry_dead_letter_and_release_lock() {
         within(TIMEOUT, "the loss", job.lease().lost()).await,
         LostReason::Missing
     );
-    until_gone(page, "job").await;
+    until_shown(page, "Held: 1").await;
     assert!(other.lease().is_held());
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use fantoccini::actions::{InputSource, MOUSE_BUTTON_LEFT, MouseActions, PointerAction};
 use fantoccini::elements::Element;
 use fantoccini::{Client, Locator};
 use futures_util::future::try_join_all;
@@ -16,7 +15,7 @@ use crate::served::{post_json, snapshot};
 use crate::show::enqueue;
 use crate::support::{add_foreign_keys, dead_letter, failing_schedule, send_mail, web_1, work_until_dead};
 
-async fn look_up(page: &Client, search: &str) {
+pub(super) async fn look_up(page: &Client, search: &str) {
     let input = page.find(Locator::Id("key")).await.unwrap();
     input.clear().await.unwrap();
     input.send_keys(&format!("{search}\n")).await.unwrap();
@@ -24,13 +23,13 @@ async fn look_up(page: &Client, search: &str) {
 }
 
 /// Waits until a button that matches `selector` is enabled.
-async fn button(page: &Client, selector: &str) -> Element {
+pub(super) async fn button(page: &Client, selector: &str) -> Element {
     let enabled = format!("{selector} button:enabled");
     page.wait().for_element(Locator::Css(&enabled)).await.unwrap()
 }
 
 /// Returns the keys in a list, as the operator would copy them.
-async fn keys_in(page: &Client, id: &str) -> Vec<String> {
+pub(super) async fn keys_in(page: &Client, id: &str) -> Vec<String> {
     let script = format!("return [...document.querySelectorAll('#{id} .name')].map(name => name.innerText)");
     serde_json::from_value(run_script(page, &script).await).unwrap()
 }
@@ -124,7 +123,7 @@ async fn phone_finds_and_releases_locks_that_are_not_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn search_counts_dead_letters_and_double_click_retries_one() {
+async fn search_counts_dead_letters_and_finds_one_to_retry() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     dead_letter(&locks, 8).await;
@@ -136,21 +135,8 @@ async fn search_counts_dead_letters_and_double_click_retries_one() {
     page.goto(&served.url).await.unwrap();
     until_shown(page, "Dead letters: 117 (the 100 latest)").await;
 
-    let mut mouse = MouseActions::new("mouse".to_owned()).then(PointerAction::MoveToElement {
-        element: button(page, "#dead").await,
-        duration: None,
-        x: 0,
-        y: 0,
-    });
-    // The pause gives the page time to move the next row under the pointer.
-    for pause in [250, 0].map(Duration::from_millis) {
-        let button = MOUSE_BUTTON_LEFT;
-        mouse = mouse
-            .then(PointerAction::Down { button })
-            .then(PointerAction::Up { button })
-            .pause(pause);
-    }
-    page.perform_actions(mouse).await.unwrap();
+    button(page, "#dead").await.click().await.unwrap();
+    page.accept_alert().await.unwrap();
     until_in(
         page,
         "notice",
@@ -164,6 +150,7 @@ async fn search_counts_dead_letters_and_double_click_retries_one() {
     until_in(page, "found-notes", "115 dead letters (100 listed) · 1 unfinished job").await;
     look_up(page, "mail:8").await;
     button(page, "#found").await.click().await.unwrap();
+    page.accept_alert().await.unwrap();
     until_in(page, "notice", "mail:8").await;
     until_in(page, "found-notes", "1 unfinished job").await;
 

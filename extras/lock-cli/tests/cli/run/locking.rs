@@ -165,18 +165,23 @@ async fn long_wait_names_the_holder_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unused_default_namespace_gets_a_warning_and_one_scan() {
+async fn unused_default_namespace_is_refused_until_it_is_named() {
     let (server, database) = (RedisServer::start(), TestDatabase::new());
-    let errors = |url: &str, options: &[&str]| run(url, &[&["run"], options, &["job", "--", "true"]].concat()).errors;
+    let echo = |url: &str, options: &[&str]| run(url, &[&["run"], options, &["job", "--", "echo", "ran"]].concat());
+    let errors = |url: &str, options: &[&str]| echo(url, options).errors;
     for url in [server.url(), database.url()] {
         let application = LockManager::builder().url(&url).namespace("shop:").connect();
         application.await.unwrap().lock("job").run(async {}).await.unwrap();
         assert_eq!(errors(&url, &["--namespace", "other:"]), "");
-        let warning = errors(&url, &[]);
-        assert!(
-            warning.contains("shop:") && warning.contains("--namespace"),
-            "{warning}"
-        );
+        // A refusal does not put the default into use.
+        for policy in ["fail", "skip", "retry"] {
+            let refused = echo(&url, &["--on-conflict", policy]);
+            assert!(refused.code == 2 && refused.output.is_empty(), "{refused:?}");
+            assert!(refused.errors.contains("\"shop:\""), "{refused:?}");
+            assert!(refused.errors.contains("`--namespace lock:`"), "{refused:?}");
+        }
+        assert_eq!(echo(&url, &["--namespace", "lock:"]).output, "ran\n");
+        assert_eq!(echo(&url, &[]).output, "ran\n");
     }
     server.cli(&["CONFIG", "RESETSTAT"]);
     assert_eq!(errors(&server.url(), &[]), "");
