@@ -39,8 +39,10 @@ fn assert_quickstart_output(printed: &str) {
         "1. on_conflict",
         "2. on_conflict",
         "3. on_conflict",
-        "4. A lease is lost",
-        "5. A holder sleeps",
+        "4. on_conflict",
+        "has planned the route to Kiel",
+        "5. A lease is lost",
+        "6. A holder sleeps",
     ] {
         assert_eq!(count(printed, part), 1, "{part}\n{printed}");
     }

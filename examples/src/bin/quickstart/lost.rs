@@ -37,7 +37,7 @@ async fn put_back(replica: &Replica, order: u64, reason: LostReason) -> Result<&
 
 /// The holder detects the loss at its next renewal, which here is at most 300 ms later.
 pub(crate) async fn compensated([a, b, _]: &[Replica; 3]) -> Result<(), Failure> {
-    println!("\n4. A lease is lost while the body runs: the body is stopped, `compensate` cleans up.");
+    println!("\n5. A lease is lost while the body runs: the body is stopped, `compensate` cleans up.");
     let at_work = Notify::new();
     let operator = async {
         at_work.notified().await;

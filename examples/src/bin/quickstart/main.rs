@@ -6,6 +6,7 @@
 
 mod conflict;
 mod lost;
+mod newest;
 mod stale;
 
 use std::error::Error;
@@ -34,6 +35,7 @@ async fn run() -> Result<(), Failure> {
     conflict::fail(&replicas).await?;
     conflict::retry(&replicas).await?;
     conflict::skip(&replicas).await?;
+    newest::replace(&replicas).await?;
     lost::compensated(&replicas).await?;
     stale::refused(&replicas).await
 }

@@ -63,7 +63,7 @@ async fn print_label(
 
 /// The first replica sleeps until the second one has written.
 pub(crate) async fn refused([a, b, _]: &[Replica; 3]) -> Result<(), Failure> {
-    println!("\n5. A holder sleeps longer than its lease: the resource refuses what it writes then.");
+    println!("\n6. A holder sleeps longer than its lease: the resource refuses what it writes then.");
     let label = Label::default();
     let (holds, held) = oneshot::channel();
     let (wakes, woken) = oneshot::channel();
