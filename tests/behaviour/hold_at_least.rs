@@ -231,3 +231,21 @@ async fn expiry_is_ttl_again_after_hold_at_least() {
     tokio::time::sleep(LONG).await;
     assert!(rest(fixture.another_manager(), "job").await <= TIMEOUT);
 }
+
+#[tokio::test]
+async fn permits_that_are_kept_limit_the_rate() {
+    #[distributed_lock(key = "api", permits = 5, hold_at_least = time, manager = locks)]
+    async fn call(locks: &LockManager, time: Duration) -> Result<(), lock_runtime::LockError> {
+        Ok(())
+    }
+
+    each_backend(async |fixture| {
+        for _ in 0..5 {
+            call(fixture.manager(), LONG).await.unwrap();
+        }
+        for locks in [fixture.manager(), fixture.another_manager()] {
+            assert_eq!(call(locks, LONG).await.unwrap_err().http_status(), 429);
+        }
+    })
+    .await;
+}

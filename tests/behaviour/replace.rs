@@ -127,9 +127,9 @@ async fn compensation_ends_under_the_lock() {
     let chat = Chat::default();
     let newer = async {
         chat.until("1 begins").await;
-        chat.begin(fixture.another_manager(), 2).await
+        drop(chat.begin(fixture.another_manager(), 2).await);
     };
-    let (undone, _newer) = tokio::join!(answer_or_undo(fixture.manager(), &chat), newer);
+    let (undone, ()) = tokio::join!(answer_or_undo(fixture.manager(), &chat), newer);
     assert_eq!(undone.unwrap(), 0);
     assert_eq!(chat.events(), "1 begins, 1 ends, 1 is undone, 2 begins");
 }
@@ -154,9 +154,9 @@ async fn blocking_closure_ends_under_the_lock() {
     let locks = fixture.manager();
     let newer = async {
         gate.entered().await;
-        chat.spawn(fixture.another_manager(), 2)
+        drop(chat.spawn(fixture.another_manager(), 2));
     };
-    let (older, _newer) = tokio::join!(answer_blocking(locks, chat.clone(), gate.clone()), newer);
+    let (older, ()) = tokio::join!(answer_blocking(locks, chat.clone(), gate.clone()), newer);
     assert!(older.unwrap_err().is_replaced());
     until_waited_for(locks, "chat").await;
     gate.open();
@@ -178,9 +178,9 @@ async fn newer_call_ends_wait_for_lower_lock() {
         let _model = other.lock("model").acquire().await.unwrap();
         let newer = async {
             until_waited_for(other, "model").await;
-            chat.begin(other, 2).await
+            drop(chat.begin(other, 2).await);
         };
-        let (older, _newer) = tokio::join!(answer_with_model(fixture.manager(), &chat, 1), newer);
+        let (older, ()) = tokio::join!(answer_with_model(fixture.manager(), &chat, 1), newer);
         assert!(older.unwrap_err().is_replaced());
         assert_eq!(chat.events(), "2 begins");
     })
