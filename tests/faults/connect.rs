@@ -130,7 +130,7 @@ async fn user_without_password_never_becomes_default_user() {
         let manager = LockManager::connect(&url).await.unwrap();
         works(&manager).await;
         let clients = server.cli(&["CLIENT", "LIST"]);
-        assert_eq!(clients.matches("user=default").count(), 1, "{url}: {clients}");
+        assert!(!clients.contains("user=default"), "{url}: {clients}");
     }
     names(&refused(&server.url_with("nobody:@", "")).await, "user");
 }

@@ -109,8 +109,8 @@ impl ServerArgs {
         Ok(builder.namespace(self.namespace().as_deref().unwrap_or(DEFAULT_NAMESPACE)))
     }
 
-    /// Fails if no namespace was specified, and the server has only others than the default. After a
-    /// search that has failed or taken too long, returns a warning instead.
+    /// Fails if no namespace was specified, and the server has only others than the default. After
+    /// a search that has failed or taken too long, returns a warning instead.
     #[cfg_attr(not(unix), allow(dead_code, reason = "only `run` needs it"))]
     pub(crate) async fn check_default_namespace(&self, key: &str) -> Result<Option<String>, CliError> {
         if self.namespace().is_some() || self.is_mysql() {

@@ -55,8 +55,12 @@ async fn look_up_says_whether_the_key_is_held_and_release_says_whose_it_was() {
     until_waited_for(&locks, "order:70").await;
     button(page, "#found").await.click().await.unwrap();
     page.accept_alert().await.unwrap();
-    until_in(page, "found-items", "web-2 · namespace").await;
     until_in(page, "notice", "Released order:70, held by web-1.").await;
+    let holder = async || locks.inspect("order:70").await.unwrap();
+    eventually("the waiter's turn", TIMEOUT, async || {
+        holder().await.is_some_and(|it| it.owner() == "web-2")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
