@@ -36,11 +36,8 @@ use crate::sync::{AtomicBool, Mutex};
 /// With this many operations in flight, further ones are left to tasks, which wait for room.
 const MAX_POSTED: usize = 2_048;
 
-/// The connection closes once all clones are dropped.
-#[derive(Clone)]
-pub(crate) struct Multiplexer(Arc<Owner>);
-
-struct Owner {
+/// The connection closes when this is dropped.
+pub(crate) struct Multiplexer {
     shared: Arc<Shared>,
 }
 
@@ -126,25 +123,25 @@ impl Multiplexer {
         // This only logs in. The stream stays in `shared`.
         drop(MultiplexedConnection::new_with_config(login, stream, AsyncConnectionConfig::new()).await?);
         tokio::spawn(boxed(Driver(Arc::clone(&shared)).run()));
-        Ok(Self(Arc::new(Owner { shared })))
+        Ok(Self { shared })
     }
 
     pub(crate) fn bytes_read(&self) -> u64 {
-        self.0.shared.bytes_read.load(Ordering::Relaxed)
+        self.shared.bytes_read.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_broken(&self) -> bool {
-        self.0.shared.is_broken.load(Ordering::Acquire)
+        self.shared.is_broken.load(Ordering::Acquire)
     }
 
     /// Increments `epoch` if the connection breaks, even while it is idle.
     pub(super) fn report_break_to(&self, epoch: &Arc<watch::Sender<u64>>) {
-        self.0.shared.breaks.get_or_init(|| Arc::clone(epoch));
+        self.shared.breaks.get_or_init(|| Arc::clone(epoch));
     }
 
     /// Returns why the connection is broken.
     pub(super) fn error(&self) -> RedisError {
-        match &*self.0.shared.queue.lock() {
+        match &*self.shared.queue.lock() {
             Err(error) => error.clone(),
             Ok(_) => closed().into(),
         }
@@ -152,18 +149,13 @@ impl Multiplexer {
 
     /// Returns true if a command of [`send_blocking`](Self::send_blocking) has no reply yet.
     pub(super) fn is_blocked(&self) -> bool {
-        self.0
-            .shared
-            .queue
-            .lock()
-            .as_ref()
-            .is_ok_and(|queue| queue.blocking > 0)
+        self.shared.queue.lock().as_ref().is_ok_and(|queue| queue.blocking > 0)
     }
 
     /// Sends the operation, even if its reply is never polled. Notifies `written` when it has been
     /// written to the socket, unless the connection is blocked.
     pub(crate) fn send(&self, operation: Operation<'_>, written: Option<Arc<Written>>) -> Reply {
-        let shared = &*self.0.shared;
+        let shared = &*self.shared;
         let (sender, replies) = oneshot::channel();
         let write = match &mut *shared.queue.lock() {
             Ok(queue) => {
@@ -185,7 +177,7 @@ impl Multiplexer {
         posted: Box<dyn Posted>,
         written: Option<Arc<Written>>,
     ) -> Result<(), Adoption> {
-        let shared = &*self.0.shared;
+        let shared = &*self.shared;
         shared.write(
             shared
                 .push_post(operation, posted, written)
@@ -196,13 +188,13 @@ impl Multiplexer {
 
     /// Like [`post`](Self::post), but may keep the operation until [`flush`](Self::flush).
     pub(crate) fn queue_post(&self, operation: Operation<'_>, posted: Box<dyn Posted>) -> Result<(), Adoption> {
-        let pushed = self.0.shared.push_post(operation, posted, None);
+        let pushed = self.shared.push_post(operation, posted, None);
         pushed.map(drop).map_err(Adoption::declined)
     }
 
     /// Like [`send`](Self::send), but may keep the operation until [`flush`](Self::flush).
     pub(crate) fn queue(&self, operation: Operation<'_>) -> Reply {
-        let shared = &self.0.shared;
+        let shared = &self.shared;
         let (sender, replies) = oneshot::channel();
         if let Ok(queue) = &mut *shared.queue.lock() {
             shared.push(queue, operation, Recipient::Task(sender), None);
@@ -212,13 +204,13 @@ impl Multiplexer {
     }
 
     pub(crate) fn flush(&self) {
-        self.0.shared.wake_driver();
+        self.shared.wake_driver();
     }
 
     /// Sends a command during which the server runs no other of this connection. It follows all
     /// commands of the current batch, whose replies do not wait for its own.
     pub(crate) fn send_blocking(&self, command: &Cmd) -> Reply {
-        let shared = &self.0.shared;
+        let shared = &self.shared;
         let (sender, replies) = oneshot::channel();
         if let Ok(queue) = &mut *shared.queue.lock() {
             shared.finish_batch(queue);
@@ -248,7 +240,7 @@ impl Multiplexer {
 
     /// A check of the server needs its reply even if a proxy disconnects at the next command.
     pub(crate) async fn send_unbatched(&self, commands: &[Cmd]) -> RedisResult<Vec<Value>> {
-        let shared = &self.0.shared;
+        let shared = &self.shared;
         let replies = self.send(Operation::Commands(commands), None);
         if let Ok(queue) = &mut *shared.queue.lock() {
             shared.finish_batch(queue);
@@ -258,7 +250,7 @@ impl Multiplexer {
     }
 }
 
-impl Drop for Owner {
+impl Drop for Multiplexer {
     fn drop(&mut self) {
         self.shared.is_closing.store(true, Ordering::Release);
         self.shared.wake_driver();
@@ -656,10 +648,10 @@ mod tests {
     #[test]
     fn threads_get_their_own_replies() {
         interleave(|| async {
-            let connection = echoing_connection().await;
+            let connection = Arc::new(echoing_connection().await);
             // The socket has no room for a long command, so the driver must write the rest.
             let threads = [("a", [1, 100]), ("b", [100, 1])].map(|(letter, lengths)| {
-                let connection = connection.clone();
+                let connection = Arc::clone(&connection);
                 spawn(async move {
                     for name in lengths.map(|length| letter.repeat(length)) {
                         let commands = [cmd(&name)];
