@@ -169,27 +169,22 @@ impl Multiplexer {
         replies
     }
 
-    /// Like [`send`](Self::send), for a posted operation. Fails if the connection is broken or
-    /// full.
+    /// Like [`send`](Self::send), for a posted operation. Gives `posted` back if the connection is
+    /// broken or full.
     pub(crate) fn post(
         &self,
         operation: Operation<'_>,
         posted: Box<dyn Posted>,
         written: Option<Arc<Written>>,
-    ) -> Result<(), Adoption> {
-        let shared = &*self.shared;
-        shared.write(
-            shared
-                .push_post(operation, posted, written)
-                .map_err(Adoption::declined)?,
-        );
+    ) -> Result<(), Box<dyn Posted>> {
+        let write = self.shared.push_post(operation, posted, written)?;
+        self.shared.write(write);
         Ok(())
     }
 
     /// Like [`post`](Self::post), but may keep the operation until [`flush`](Self::flush).
-    pub(crate) fn queue_post(&self, operation: Operation<'_>, posted: Box<dyn Posted>) -> Result<(), Adoption> {
-        let pushed = self.shared.push_post(operation, posted, None);
-        pushed.map(drop).map_err(Adoption::declined)
+    pub(crate) fn queue_post(&self, operation: Operation<'_>, posted: Box<dyn Posted>) -> Result<(), Box<dyn Posted>> {
+        self.shared.push_post(operation, posted, None).map(drop)
     }
 
     /// Like [`send`](Self::send), but may keep the operation until [`flush`](Self::flush).

@@ -40,7 +40,7 @@ impl Recipient {
         let posted = posted.take_if(|posted| posted.posted_at() <= until)?;
         let (sender, reply) = oneshot::channel();
         *self = Self::Task(sender);
-        Some(Adoption(posted, Some(reply)))
+        Some(Adoption(posted, reply))
     }
 
     pub(super) fn deliver(self, replies: Replies, now: BootInstant, latency: Duration) {
@@ -55,15 +55,10 @@ impl Recipient {
 
 /// A posted request on its way to a task. Call [`start`](Self::start) after unlocking.
 #[must_use]
-pub(crate) struct Adoption(Box<dyn Posted>, Option<Reply>);
+pub(super) struct Adoption(Box<dyn Posted>, Reply);
 
 impl Adoption {
-    /// Gives back a request that the connection has not taken.
-    pub(super) fn declined(posted: Box<dyn Posted>) -> Self {
-        Self(posted, None)
-    }
-
-    pub(crate) fn start(self) {
-        self.0.adopt(self.1);
+    pub(super) fn start(self) {
+        self.0.adopt(Some(self.1));
     }
 }

@@ -12,7 +12,7 @@ use super::waits::Wait;
 use crate::backend::posted::{Listener, Post, Success};
 use crate::backend::redis::client::batch::{Operation, Replies};
 use crate::backend::redis::client::connection::{Pending, SentAt};
-use crate::backend::redis::client::recipient::{Adoption, Posted, Reply};
+use crate::backend::redis::client::recipient::{Posted, Reply};
 use crate::backend::written::Written;
 use crate::background::clock::BootInstant;
 
@@ -64,7 +64,7 @@ impl Link {
             let waits = &self.master.waits;
             waits.request(&self.connection, replicas, terms.mark(), runtime, queue)
         };
-        posted.unwrap_or_else(Adoption::start);
+        posted.unwrap_or_else(|declined| declined.adopt(None));
     }
 }
 
@@ -86,19 +86,15 @@ impl Posted for PostedRequest {
     }
 
     fn adopt(self: Box<Self>, reply: Option<Reply>) {
-        let Self {
-            link,
-            at,
-            wait,
-            listener,
-            ..
-        } = *self;
-        let sent = reply.map(|reply| Sent {
-            link,
-            pending: Pending { at, reply },
-            wait,
-        });
-        listener.adopt(sent.map(|sent| Box::new(sent) as _));
+        let Some(reply) = reply else {
+            return self.listener.adopt(None);
+        };
+        let sent = Sent {
+            link: self.link,
+            pending: Pending { at: self.at, reply },
+            wait: self.wait,
+        };
+        self.listener.adopt(Some(Box::new(sent)));
     }
 }
 
