@@ -16,7 +16,7 @@ use std::thread::{self, ThreadId};
 
 use futures_util::task::AtomicWaker;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, Pipeline, RedisConnectionInfo, RedisError, RedisResult, Value};
+use redis::{AsyncConnectionConfig, Cmd, RedisConnectionInfo, RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -227,13 +227,8 @@ impl Multiplexer {
         Ok(replies.pop().unwrap_or_default())
     }
 
-    /// `pipeline` must not be empty.
-    pub(crate) async fn pipeline(&self, pipeline: &Pipeline) -> RedisResult<Vec<Value>> {
-        let commands: Vec<_> = pipeline.cmd_iter().cloned().collect();
-        self.send_unbatched(&commands).await
-    }
-
     /// A check of the server needs its reply even if a proxy disconnects at the next command.
+    /// `commands` must not be empty.
     pub(crate) async fn send_unbatched(&self, commands: &[Cmd]) -> RedisResult<Vec<Value>> {
         let shared = &self.shared;
         let replies = self.send(Operation::Commands(commands), None);

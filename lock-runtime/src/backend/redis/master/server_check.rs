@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::OptionFuture;
-use redis::{Cmd, Pipeline, Value, cmd};
+use redis::{Cmd, Value, cmd};
 use tokio::sync::watch;
 
 use super::observer::{Observer, Occasion};
+use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::connection::{CommandError, parse_error};
 use crate::backend::redis::client::endpoint::{Endpoint, ServerLocator};
 use crate::backend::redis::client::error::{classify, is_forbidden, redis_error};
@@ -175,16 +176,15 @@ async fn check_scripts_reach_all_keys(
 ) -> BackendResult<()> {
     let id = random_id();
     let probes: Vec<String> = (0..PROBES).map(|number| names.probe(id, number)).collect();
-    let mut commands = Pipeline::new();
+    let mut commands = Vec::new();
     for probe in &probes {
-        commands.cmd("SET").arg((probe, "", "PX", PROBE_TTL_MS));
+        commands.push(command(("SET", probe, "", "PX", PROBE_TTL_MS)));
     }
-    commands.add_command(DELETE_PROBES.keys(PROBES).args(probes.iter()).with_source());
+    commands.push(DELETE_PROBES.keys(PROBES).args(probes.iter()).with_source());
     for probe in &probes {
-        commands.cmd("DEL").arg(probe);
+        commands.push(command(("DEL", probe)));
     }
-    let replies = connection.pipeline(&commands).await;
-    let replies = replies.map_err(parse_error)?;
+    let replies = connection.send_unbatched(&commands).await.map_err(parse_error)?;
     // The script should have deleted all test keys. So if a later DEL returns 1, the script did not
     // reach that key's server. Ignore the script's own count of deleted keys, because an eviction
     // or a rejected SET would also make it too low.

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{try_join, try_join_all};
-use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd, pipe};
+use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd};
 use tokio::time::{Instant, timeout};
 
 use crate::backend::net::settings::BackendSettings;
@@ -171,13 +171,14 @@ async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> BackendResult
 
 async fn read_memory(connection: &Multiplexer, names: KeyNames<'_>) -> BackendResult<(ServerRun, ServerMemory)> {
     type Replies = (Option<String>, Option<u64>, Option<u64>, (u64, u64));
-    let mut reads = pipe();
-    reads
-        .get(names.voter_run_id())
-        .get(names.longest_ttl())
-        .get(names.fence_counter())
-        .cmd("TIME");
-    let replies = async { parse::<Replies>(connection.pipeline(&reads).await.map(Value::Array)) };
+    let get = |key: String| command(("GET", key));
+    let reads = [
+        get(names.voter_run_id()),
+        get(names.longest_ttl()),
+        get(names.fence_counter()),
+        cmd("TIME"),
+    ];
+    let replies = async { parse::<Replies>(connection.send_unbatched(&reads).await.map(Value::Array)) };
     let (server, (voter, longest, fence, (seconds, micros))) = try_join(server_run(connection), replies).await?;
     let memory = ServerMemory {
         time: seconds.saturating_mul(1_000_000).saturating_add(micros),
