@@ -39,10 +39,7 @@ const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
 /// The time between two attempts to open a connection that no request waits for.
 const BACKGROUND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-#[derive(Clone)]
-pub(crate) struct Connections(Arc<ConnectionsShared>);
-
-struct ConnectionsShared {
+pub(crate) struct Connections {
     locator: Arc<dyn ServerLocator>,
     resolver: Resolver,
     /// Counts failovers. `None` if the server cannot change.
@@ -68,8 +65,8 @@ impl Connections {
         resolver: Resolver,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: RuntimeRef,
-    ) -> Self {
-        Self(Arc::new(ConnectionsShared {
+    ) -> Arc<Self> {
+        Arc::new(Self {
             failover_epoch: locator.failover_epoch(),
             locator,
             resolver,
@@ -80,38 +77,32 @@ impl Connections {
             was_connected: AtomicBool::new(false),
             connecting: Arc::default(),
             last_error: Mutex::default(),
-        }))
+        })
     }
 
     /// Returns the connection. If it is not open, this waits only briefly, so that the caller can
     /// try another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
-    pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
-        match self.0.current_connection() {
+    pub(crate) async fn get(self: &Arc<Self>, deadline: &Deadline) -> BackendResult<Connection> {
+        match self.current() {
             Some(connection) => Ok(connection),
             None => Box::pin(self.open(&deadline.within(MAX_STALL_TIMEOUT))).await,
         }
     }
 
-    /// Returns the connection if it is open.
-    pub(crate) fn current(&self) -> Option<Connection> {
-        self.0.current_connection()
-    }
-
     /// Starts to open the connection, unless it is open or being opened.
-    pub(crate) fn open_in_background(&self, runtime: &BackgroundRuntime) {
-        let shared = &self.0;
-        if shared.current_connection().is_some() {
+    pub(crate) fn open_in_background(self: &Arc<Self>, runtime: &BackgroundRuntime) {
+        if self.current().is_some() {
             return;
         }
-        if let Some((failed_at, _)) = &*shared.last_error.lock()
+        if let Some((failed_at, _)) = &*self.last_error.lock()
             && runtime.clock.now().since(*failed_at) < BACKGROUND_RETRY_DELAY
         {
             return;
         }
-        if let Ok(guard) = Arc::clone(&shared.connecting).try_lock_owned() {
-            let connect = Arc::clone(shared).connect_and_keep(guard);
+        if let Ok(guard) = Arc::clone(&self.connecting).try_lock_owned() {
+            let connect = Arc::clone(self).connect_and_keep(guard);
             runtime.spawn(connect.inspect_err(|failure| {
                 tracing::debug!(reason = failure.reason, "could not open a second connection to Redis");
             }));
@@ -119,22 +110,20 @@ impl Connections {
     }
 
     /// Returns the connection, waiting until the deadline for it to open. Cancel safe.
-    pub(crate) async fn open(&self, deadline: &Deadline) -> BackendResult<Connection> {
-        let shared = Arc::clone(&self.0);
-        let connect = async move { shared.connect().await }.with_current_subscriber();
+    pub(crate) async fn open(self: &Arc<Self>, deadline: &Deadline) -> BackendResult<Connection> {
+        let connections = Arc::clone(self);
+        let connect = async move { connections.connect().await }.with_current_subscriber();
         let connected = deadline.limit(deadline.runtime().run(connect)).await;
-        connected.ok().flatten().ok_or_else(|| self.0.connect_timeout())?
+        connected.ok().flatten().ok_or_else(|| self.connect_timeout())?
     }
-}
 
-impl ConnectionsShared {
     fn epoch(&self) -> u64 {
         self.failover_epoch.as_ref().map_or(0, |epoch| *epoch.borrow())
     }
 
     /// Returns the connection, unless it is broken or stalled, or was opened before the last
     /// failover.
-    fn current_connection(&self) -> Option<Connection> {
+    pub(crate) fn current(&self) -> Option<Connection> {
         let connection = self.current.lock().clone()?;
         let state = &connection.state;
         let is_usable =
@@ -145,7 +134,7 @@ impl ConnectionsShared {
     async fn connect(self: &Arc<Self>) -> BackendResult<Connection> {
         let began = self.now();
         let guard = Arc::clone(&self.connecting).lock_owned().await;
-        if let Some(connection) = self.current_connection() {
+        if let Some(connection) = self.current() {
             return Ok(connection);
         }
         // Callers that each repeated a refused login would queue up, and time out.
@@ -175,7 +164,7 @@ impl ConnectionsShared {
         // Both branches are cancel safe.
         let result = tokio::select! {
             biased;
-            connection = self.after_recovery(|| self.current_connection()) => return Ok(connection),
+            connection = self.after_recovery(|| self.current()) => return Ok(connection),
             result = open => result,
         };
         *self.last_error.lock() = match &result {
@@ -271,7 +260,7 @@ impl ConnectionsShared {
     }
 }
 
-impl Pool for ConnectionsShared {
+impl Pool for Connections {
     fn record_recovery(&self) {
         self.recovered.notify_waiters();
     }

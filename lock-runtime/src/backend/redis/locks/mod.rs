@@ -132,9 +132,8 @@ impl RedisBackend {
         let data_loss_epoch = Arc::default();
         let background = RuntimeRef::default();
         let cluster = Cluster::new(endpoints, settings.clone(), Arc::clone(&data_loss_epoch), &background);
-        let any_node = cluster.any_node();
-        let topology = Topology::Cluster(cluster);
-        Ok(Self::new(topology, any_node, data_loss_epoch, background, settings))
+        let topology = Topology::Cluster(Arc::clone(&cluster));
+        Ok(Self::new(topology, cluster, data_loss_epoch, background, settings))
     }
 
     /// Pass the `observer` if the `locator` reports to one.

@@ -47,11 +47,11 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 
 /// Connects on the first request.
 pub(crate) struct Master {
-    main: Connections,
+    main: Arc<Connections>,
     /// Opened only if a WAIT may block `main`, and so delay renewals.
-    renewals: Connections,
+    renewals: Arc<Connections>,
     /// For what would delay all requests behind it: a large transfer, or a test of a late replica.
-    slow: Connections,
+    slow: Arc<Connections>,
     observer: Arc<Observer>,
     waits: WaitsByConnection,
 }

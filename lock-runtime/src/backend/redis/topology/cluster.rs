@@ -38,10 +38,7 @@ const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);
 /// milliseconds.
 const RETRY_DELAY_MS: Range<u64> = 5..40;
 
-pub(crate) struct Cluster(Arc<ClusterShared>);
-
-struct ClusterShared {
-    this: Weak<Self>,
+pub(crate) struct Cluster {
     seeds: Vec<Endpoint>,
     settings: BackendSettings,
     has_seen_replica: Arc<AtomicBool>,
@@ -75,9 +72,8 @@ impl Cluster {
         settings: BackendSettings,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: &RuntimeRef,
-    ) -> Self {
-        Self(Arc::new_cyclic(|this| ClusterShared {
-            this: Weak::clone(this),
+    ) -> Arc<Self> {
+        Arc::new(Self {
             seeds,
             settings,
             has_seen_replica: Arc::default(),
@@ -85,12 +81,12 @@ impl Cluster {
             background: background.clone(),
             map: Mutex::default(),
             refresh_lock: tokio::sync::Mutex::default(),
-        }))
+        })
     }
 
     /// Returns a connection to the node that owns `slot`, according to the cached slot map.
-    pub(crate) async fn link(&self, slot: u16, deadline: &Deadline) -> Result<Link, CommandError> {
-        match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
+    pub(crate) async fn link(self: &Arc<Self>, slot: u16, deadline: &Deadline) -> Result<Link, CommandError> {
+        match deadline.limit(self.node_for_slot(slot, deadline)).await {
             Ok(owner) => owner?.node.link(deadline).await,
             Err(_) => Err(no_node().into()),
         }
@@ -98,21 +94,21 @@ impl Cluster {
 
     /// Returns the node that owns `slot`, according to the cached slot map.
     pub(super) fn known_node(&self, slot: u16) -> Option<Arc<Master>> {
-        let map = self.0.map.lock();
+        let map = self.map.lock();
         let (_, node) = map.nodes.get(map.master_of(slot)?)?;
         Some(node.clone())
     }
 
     /// Returns the address of the node that owns `slot`, according to the cached slot map.
     pub(crate) fn master_of(&self, slot: u16) -> Option<Arc<str>> {
-        self.0.map.lock().master_of(slot).cloned()
+        self.map.lock().master_of(slot).cloned()
     }
 
     /// Runs a script on the node that owns `slot`. If that node is unavailable or redirects the
     /// call, the script has not run, so it is retried on the slot's current owner until the
     /// deadline.
     pub(crate) async fn run_script(
-        &self,
+        self: &Arc<Self>,
         slot: u16,
         call: &ScriptCall,
         deadline: &Deadline,
@@ -122,7 +118,7 @@ impl Cluster {
         // The deadline may cut the last try short, which says less about the cluster than this.
         let mut refusal: Option<BackendError> = None;
         loop {
-            let owner = match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
+            let owner = match deadline.limit(self.node_for_slot(slot, deadline)).await {
                 Ok(Ok(owner)) => owner,
                 Ok(Err(failure)) if !failure.is_away() || !can_wait(deadline) => {
                     return Err(failure.into());
@@ -138,13 +134,13 @@ impl Cluster {
             let other = ask_address.take();
             let node = match &other {
                 None => owner.node,
-                Some(other) => self.0.node(other)?,
+                Some(other) => self.node(other)?,
             };
             let asked = other.as_deref().unwrap_or(&owner.address);
             let reply = node.run_script(call, other.is_some(), deadline).await;
             match reply {
                 Err(CommandError::Moved(address)) => {
-                    self.0.record_moved(slot, &with_host(address, asked));
+                    self.record_moved(slot, &with_host(address, asked));
                     // Refresh the whole map, because other slots have probably moved too.
                     self.refresh_in_background(version, deadline);
                     redirects += 1;
@@ -169,7 +165,7 @@ impl Cluster {
                         return Err(CommandError::Unavailable(failure));
                     }
                     retry_delay(deadline).await;
-                    self.0.refresh(version, deadline).await;
+                    self.refresh(version, deadline).await;
                     if deadline.left() <= deadline.runtime().latency.get() {
                         return Err(CommandError::Unavailable(failure));
                     }
@@ -195,22 +191,22 @@ impl Cluster {
 
     /// Call this after a request on a node's connection has failed, so that its retry finds a new
     /// master.
-    pub(super) fn suspect_failover(&self, deadline: &Deadline) {
-        let version = self.0.map.lock().version;
+    pub(super) fn suspect_failover(self: &Arc<Self>, deadline: &Deadline) {
+        let version = self.map.lock().version;
         self.refresh_in_background(version, deadline);
     }
 
-    fn refresh_in_background(&self, version: u64, deadline: &Deadline) {
-        let shared = Arc::clone(&self.0);
+    fn refresh_in_background(self: &Arc<Self>, version: u64, deadline: &Deadline) {
+        let this = Arc::clone(self);
         let runtime = Arc::clone(deadline.runtime());
-        let refresh = async move { shared.refresh(version, &Deadline::after(&runtime, REPLY_TIMEOUT)).await };
+        let refresh = async move { this.refresh(version, &Deadline::after(&runtime, REPLY_TIMEOUT)).await };
         deadline.runtime().spawn(refresh);
     }
 
-    pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<Arc<Master>>> {
+    pub(crate) async fn masters(self: &Arc<Self>, deadline: &Deadline) -> BackendResult<Vec<Arc<Master>>> {
         let mut last = no_node();
         loop {
-            match deadline.limit(self.0.read_slots(deadline)).await {
+            match deadline.limit(self.read_slots(deadline)).await {
                 Ok(Ok(())) => break,
                 // Retry if `applied` is `NotSent` or `Unknown`, because the connection to the node
                 // may still be opening.
@@ -222,7 +218,7 @@ impl Cluster {
                 Err(_) => return Err(last),
             }
         }
-        let map = self.0.map.lock();
+        let map = self.map.lock();
         let mut addresses: Vec<_> = map.masters.iter().flatten().collect();
         addresses.sort_unstable();
         addresses.dedup();
@@ -230,56 +226,7 @@ impl Cluster {
         Ok(nodes.map(|(_, node)| node.clone()).collect())
     }
 
-    /// Returns a locator for subscriptions. Any node will do, because a published message reaches
-    /// all nodes.
-    pub(crate) fn any_node(&self) -> Arc<dyn ServerLocator> {
-        Arc::new(AnyNode(Arc::clone(&self.0)))
-    }
-}
-
-struct AnyNode(Arc<ClusterShared>);
-
-impl ServerLocator for AnyNode {
-    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
-        // Choose at random, so that the next attempt can avoid a node that is down.
-        let endpoint = fastrand::choice(self.0.endpoints()).ok_or_else(no_node);
-        Box::pin(std::future::ready(endpoint))
-    }
-}
-
-struct NodeLocator {
-    endpoint: Endpoint,
-    cluster: Weak<ClusterShared>,
-}
-
-impl ServerLocator for NodeLocator {
-    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
-        self.endpoint.endpoint()
-    }
-
-    fn superseded(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            let address = self.endpoint.address();
-            let is_master = |cluster: &ClusterShared| cluster.map.lock().is_master(&address);
-            // Wait forever if this node is not a master, because no failover will replace it.
-            let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
-                return std::future::pending().await;
-            };
-            while let Some(background) = cluster.background.get() {
-                let version = cluster.map.lock().version;
-                let deadline = Deadline::after(&background, REPLY_TIMEOUT);
-                cluster.refresh(version, &deadline).await;
-                if !is_master(&cluster) {
-                    return;
-                }
-                tokio::time::sleep(NEXT_NODE_DELAY).await;
-            }
-        })
-    }
-}
-
-impl ClusterShared {
-    async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> BackendResult<SlotOwner> {
+    async fn node_for_slot(self: &Arc<Self>, slot: u16, deadline: &Deadline) -> BackendResult<SlotOwner> {
         if let Some(found) = self.map.lock().node_for_slot(slot) {
             return Ok(found);
         }
@@ -295,11 +242,11 @@ impl ClusterShared {
         })
     }
 
-    fn node(&self, address: &str) -> BackendResult<Arc<Master>> {
+    fn node(self: &Arc<Self>, address: &str) -> BackendResult<Arc<Master>> {
         self.get_or_add_node(&mut self.map.lock(), address)
     }
 
-    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> BackendResult<Arc<Master>> {
+    fn get_or_add_node(self: &Arc<Self>, map: &mut SlotMap, address: &str) -> BackendResult<Arc<Master>> {
         if let Some((_, node)) = map.nodes.get(address) {
             return Ok(node.clone());
         }
@@ -320,7 +267,7 @@ impl ClusterShared {
         let endpoint = seed.with_address(host, port, NamedBy::Cluster);
         let locator = NodeLocator {
             endpoint: endpoint.clone(),
-            cluster: Weak::clone(&self.this),
+            cluster: Arc::downgrade(self),
         };
         let node = Master::new(
             Arc::new(locator),
@@ -334,7 +281,7 @@ impl ClusterShared {
         Ok(node)
     }
 
-    fn record_moved(&self, slot: u16, address: &str) {
+    fn record_moved(self: &Arc<Self>, slot: u16, address: &str) {
         let mut map = self.map.lock();
         if self.get_or_add_node(&mut map, address).is_err() {
             // The address is invalid. Clear the map, so that the next operation fetches it again.
@@ -348,7 +295,7 @@ impl ClusterShared {
 
     /// Refreshes the slot map, unless it has been updated since `version`. A failure is only
     /// logged: if the problem persists, the next operation fails with its own error.
-    async fn refresh(&self, version: u64, deadline: &Deadline) {
+    async fn refresh(self: &Arc<Self>, version: u64, deadline: &Deadline) {
         if self.map.lock().version == version
             && let Ok(Err(failure)) = deadline.limit(self.read_slots(deadline)).await
         {
@@ -360,8 +307,8 @@ impl ClusterShared {
     }
 
     /// Reads the slot map from the first node that replies.
-    async fn read_slots(&self, deadline: &Deadline) -> BackendResult<()> {
-        let this = self.this.upgrade().ok_or_else(no_node)?;
+    async fn read_slots(self: &Arc<Self>, deadline: &Deadline) -> BackendResult<()> {
+        let this = Arc::clone(self);
         let own_deadline = deadline.clone();
         let read = deadline
             .runtime()
@@ -369,7 +316,7 @@ impl ClusterShared {
         read.await.unwrap_or_else(|| Err(no_node()))
     }
 
-    async fn read_slots_once(&self, deadline: &Deadline) -> BackendResult<()> {
+    async fn read_slots_once(self: &Arc<Self>, deadline: &Deadline) -> BackendResult<()> {
         let before = self.map.lock().version;
         let _refreshing = self.refresh_lock.lock().await;
         if self.map.lock().version != before {
@@ -399,7 +346,11 @@ impl ClusterShared {
         }
     }
 
-    async fn read_masters(&self, address: String, deadline: &Deadline) -> BackendResult<Vec<Option<Arc<str>>>> {
+    async fn read_masters(
+        self: &Arc<Self>,
+        address: String,
+        deadline: &Deadline,
+    ) -> BackendResult<Vec<Option<Arc<str>>>> {
         let read = async {
             let link = self.node(&address)?.link(deadline).await?;
             let reply = link.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?;
@@ -413,7 +364,7 @@ impl ClusterShared {
         })
     }
 
-    fn update(&self, masters: Vec<Option<Arc<str>>>) {
+    fn update(self: &Arc<Self>, masters: Vec<Option<Arc<str>>>) {
         let mut map = self.map.lock();
         let changed = !map.masters.is_empty() && map.masters != masters;
         for address in masters.iter().flatten() {
@@ -442,6 +393,46 @@ impl ClusterShared {
         endpoints.sort_by_key(Endpoint::address);
         endpoints.dedup_by_key(|endpoint| endpoint.address());
         endpoints
+    }
+}
+
+/// Finds a node for subscriptions. Any will do, because a published message reaches all nodes.
+impl ServerLocator for Cluster {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
+        // Choose at random, so that the next attempt can avoid a node that is down.
+        let endpoint = fastrand::choice(self.endpoints()).ok_or_else(no_node);
+        Box::pin(std::future::ready(endpoint))
+    }
+}
+
+struct NodeLocator {
+    endpoint: Endpoint,
+    cluster: Weak<Cluster>,
+}
+
+impl ServerLocator for NodeLocator {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
+        self.endpoint.endpoint()
+    }
+
+    fn superseded(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let address = self.endpoint.address();
+            let is_master = |cluster: &Cluster| cluster.map.lock().is_master(&address);
+            // Wait forever if this node is not a master, because no failover will replace it.
+            let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
+                return std::future::pending().await;
+            };
+            while let Some(background) = cluster.background.get() {
+                let version = cluster.map.lock().version;
+                let deadline = Deadline::after(&background, REPLY_TIMEOUT);
+                cluster.refresh(version, &deadline).await;
+                if !is_master(&cluster) {
+                    return;
+                }
+                tokio::time::sleep(NEXT_NODE_DELAY).await;
+            }
+        })
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) enum Topology {
         /// that the single address hides several shards, for example behind a proxy.
         is_sharded: Arc<AtomicBool>,
     },
-    Cluster(Cluster),
+    Cluster(Arc<Cluster>),
 }
 
 impl Topology {
