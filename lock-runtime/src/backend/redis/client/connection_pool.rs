@@ -20,6 +20,7 @@ use tracing::instrument::WithSubscriber;
 
 use super::connection::{Connection, Pool};
 use super::endpoint::{Endpoint, ServerLocator};
+use super::environment::Environment;
 use super::error::{classify, no_reply};
 use super::multiplexer::Multiplexer;
 use super::{url, version};
@@ -60,18 +61,13 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn new(
-        locator: Arc<dyn ServerLocator>,
-        resolver: Resolver,
-        data_loss_epoch: Arc<watch::Sender<u64>>,
-        background: RuntimeRef,
-    ) -> Arc<Self> {
+    pub(crate) fn new(locator: Arc<dyn ServerLocator>, environment: &Environment) -> Arc<Self> {
         Arc::new(Self {
             failover_epoch: locator.failover_epoch(),
             locator,
-            resolver,
-            data_loss_epoch,
-            background,
+            resolver: environment.settings.resolver.clone(),
+            data_loss_epoch: Arc::clone(&environment.data_loss_epoch),
+            background: environment.background.clone(),
             current: Mutex::new(None),
             recovered: Notify::new(),
             was_connected: AtomicBool::new(false),

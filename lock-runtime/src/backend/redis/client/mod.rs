@@ -10,6 +10,7 @@ pub(crate) mod batch;
 pub(crate) mod connection;
 pub(crate) mod connection_pool;
 pub(crate) mod endpoint;
+pub(crate) mod environment;
 pub(crate) mod error;
 pub(crate) mod hash_slot;
 pub(crate) mod host_list;

@@ -45,6 +45,7 @@ use tokio::sync::watch;
 
 use self::subscriptions::{ChannelSubscription, Subscriptions};
 use super::client::endpoint::ServerLocator;
+use super::client::environment::Environment;
 use super::client::error::is_forbidden;
 use super::client::hash_slot::slot;
 use super::client::url;
@@ -96,14 +97,8 @@ impl RedisBackend {
     /// Returns [`LockError::InvalidUrl`], which names the invalid part of the URL.
     pub(crate) fn single(url: &Url, settings: &BackendSettings) -> Result<Self, LockError> {
         let endpoint = Arc::new(url::endpoint(url, settings)?);
-        let settings = &url::settings(std::slice::from_ref(url), settings)?;
-        Ok(Self::at(
-            endpoint,
-            None,
-            Arc::default(),
-            RuntimeRef::default(),
-            settings,
-        ))
+        let environment = Environment::new(url::settings(std::slice::from_ref(url), settings)?);
+        Ok(Self::at(endpoint, None, &environment))
     }
 
     /// Creates a backend that discovers the master of `service` through the sentinels.
@@ -112,12 +107,10 @@ impl RedisBackend {
     ///
     /// Same as [`single`](Self::single).
     pub(crate) fn sentinel(sentinels: &[Url], service: &str, settings: &BackendSettings) -> Result<Self, LockError> {
-        let epoch = Arc::default();
-        let background = RuntimeRef::default();
-        let settings = &url::settings(sentinels, settings)?;
-        let locator = SentinelLocator::new(sentinels, service, settings, Arc::clone(&epoch), background.clone())?;
+        let environment = Environment::new(url::settings(sentinels, settings)?);
+        let locator = SentinelLocator::new(sentinels, service, &environment)?;
         let observer = locator.observer();
-        Ok(Self::at(Arc::new(locator), Some(observer), epoch, background, settings))
+        Ok(Self::at(Arc::new(locator), Some(observer), &environment))
     }
 
     /// Creates a backend for the cluster that these nodes belong to.
@@ -128,48 +121,39 @@ impl RedisBackend {
     pub(crate) fn cluster(nodes: &[Url], settings: &BackendSettings) -> Result<Self, LockError> {
         let endpoints = nodes.iter().map(|url| url::endpoint(url, settings));
         let endpoints = endpoints.collect::<Result<_, _>>()?;
-        let settings = &url::settings(nodes, settings)?;
-        let data_loss_epoch = Arc::default();
-        let background = RuntimeRef::default();
-        let cluster = Cluster::new(endpoints, settings.clone(), Arc::clone(&data_loss_epoch), &background);
+        let environment = Environment::new(url::settings(nodes, settings)?);
+        let cluster = Cluster::new(endpoints, &environment);
         let topology = Topology::Cluster(Arc::clone(&cluster));
-        Ok(Self::new(topology, cluster, data_loss_epoch, background, settings))
+        Ok(Self::new(topology, cluster, &environment))
     }
 
     /// Pass the `observer` if the `locator` reports to one.
     pub(crate) fn at(
         locator: Arc<dyn ServerLocator>,
         observer: Option<Arc<Observer>>,
-        data_loss_epoch: Arc<watch::Sender<u64>>,
-        background: RuntimeRef,
-        settings: &BackendSettings,
+        environment: &Environment,
     ) -> Self {
+        let settings = &environment.settings;
+        let observer = observer.unwrap_or_else(|| Observer::new(settings, Witnesses::Unknown, Arc::default()));
         let is_sharded = Arc::default();
         let node = Master::new(
             Arc::clone(&locator),
-            observer.unwrap_or_else(|| Observer::new(settings, Witnesses::Unknown, Arc::default())),
+            observer,
             Some(Arc::clone(&is_sharded)),
-            settings,
-            &data_loss_epoch,
-            &background,
+            environment,
         );
-        let topology = Topology::Single { node, is_sharded };
-        Self::new(topology, locator, data_loss_epoch, background, settings)
+        Self::new(Topology::Single { node, is_sharded }, locator, environment)
     }
 
-    fn new(
-        topology: Topology,
-        publisher: Arc<dyn ServerLocator>,
-        data_loss_epoch: Arc<watch::Sender<u64>>,
-        background: RuntimeRef,
-        settings: &BackendSettings,
-    ) -> Self {
+    fn new(topology: Topology, publisher: Arc<dyn ServerLocator>, environment: &Environment) -> Self {
+        let settings = &environment.settings;
+        let background = environment.background.clone();
         let namespace = settings.namespace.clone();
         let granted_channel = KeyNames::new(&namespace).granted_channel();
         Self(Arc::new(RedisShared {
             topology: Arc::new(topology),
             subscriptions: Arc::new(Subscriptions::new(publisher, background.clone(), granted_channel)),
-            data_loss_epoch,
+            data_loss_epoch: Arc::clone(&environment.data_loss_epoch),
             turns_for_pollers: settings.turns_for_pollers.unwrap_or(namespace.is_empty()),
             fence_stream: KeyNames::new(&namespace).fences("").into(),
             outbox: Outbox::new(background.clone()),

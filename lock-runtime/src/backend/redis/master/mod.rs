@@ -33,17 +33,15 @@ mod waits;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use tokio::sync::watch;
-
 use self::observer::Observer;
 use self::server_check::CheckedLocator;
 use self::waits::WaitsByConnection;
 use super::client::connection::Connection;
 use super::client::connection_pool::Connections;
 use super::client::endpoint::ServerLocator;
-use crate::backend::net::settings::BackendSettings;
+use super::client::environment::Environment;
 use crate::backend::{Away, BackendResult};
-use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::background::runtime::Deadline;
 
 /// Connects on the first request.
 pub(crate) struct Master {
@@ -63,27 +61,18 @@ impl Master {
         locator: Arc<dyn ServerLocator>,
         observer: Arc<Observer>,
         is_sharded: Option<Arc<AtomicBool>>,
-        settings: &BackendSettings,
-        data_loss_epoch: &Arc<watch::Sender<u64>>,
-        background: &RuntimeRef,
+        environment: &Environment,
     ) -> Arc<Self> {
         let locator: Arc<dyn ServerLocator> = Arc::new(CheckedLocator {
             locator,
             observer: Arc::clone(&observer),
-            namespace: settings.namespace.clone(),
-            is_operator: settings.is_operator,
+            namespace: environment.settings.namespace.clone(),
+            is_operator: environment.settings.is_operator,
             is_sharded,
             is_compatible: AtomicBool::new(false),
-            background: background.clone(),
+            background: environment.background.clone(),
         });
-        let connections = || {
-            Connections::new(
-                Arc::clone(&locator),
-                settings.resolver.clone(),
-                Arc::clone(data_loss_epoch),
-                background.clone(),
-            )
-        };
+        let connections = || Connections::new(Arc::clone(&locator), environment);
         Arc::new(Self {
             main: connections(),
             renewals: connections(),

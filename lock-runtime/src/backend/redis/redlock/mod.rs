@@ -84,6 +84,7 @@ use self::subscription::QuorumSubscription;
 use crate::backend::net::settings::BackendSettings;
 use crate::backend::outbox::Outbox;
 use crate::backend::redis::client::endpoint::Endpoint;
+use crate::backend::redis::client::environment::Environment;
 use crate::backend::redis::client::url::{self, endpoint};
 use crate::backend::redis::locks::RedisBackend;
 use crate::backend::redis::topology::is_fatal;
@@ -94,7 +95,6 @@ use crate::backend::{
 };
 use crate::background::clock::Clock;
 use crate::background::join_all::join_all;
-use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
 use crate::fence::Fence;
 
@@ -118,7 +118,8 @@ impl RedlockBackend {
         }
         let endpoints = urls.iter().map(|url| endpoint(url, settings));
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
-        let settings = &url::settings(urls, settings)?;
+        let mut environment = Environment::new(url::settings(urls, settings)?);
+        environment.settings.min_replicas = Some(0);
         if endpoints.len() < 2 {
             return Err(invalid(
                 "host",
@@ -135,24 +136,12 @@ impl RedlockBackend {
             );
             return Err(invalid("host and port", reason));
         }
-        let data_loss_epoch = Arc::new(watch::Sender::new(0));
         let health = endpoints
             .iter()
             .map(|endpoint| Health::new(endpoint.address()))
             .collect();
-        let restart_guard = RestartGuard::new(endpoints, settings);
-        let background = RuntimeRef::default();
-        let mut of_members = settings.clone();
-        of_members.min_replicas = Some(0);
-        let member = |locator| {
-            RedisBackend::at(
-                locator,
-                None,
-                Arc::clone(&data_loss_epoch),
-                background.clone(),
-                &of_members,
-            )
-        };
+        let restart_guard = RestartGuard::new(endpoints, &environment.settings);
+        let member = |locator| RedisBackend::at(locator, None, &environment);
         let members = restart_guard.locators().map(member).collect();
         // Only simulation tests set `network`. Everything else needs the real clock, even if a
         // user's test pauses tokio's clock.
@@ -165,11 +154,11 @@ impl RedlockBackend {
             restart_guard,
             members,
             health,
-            data_loss_epoch,
+            data_loss_epoch: environment.data_loss_epoch,
             claims: Default::default(),
-            outbox: Outbox::new(background.clone()),
+            outbox: Outbox::new(environment.background.clone()),
             proposals: FenceProposals::new(clock),
-            background,
+            background: environment.background,
         })))
     }
 }

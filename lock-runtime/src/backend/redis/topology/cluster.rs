@@ -12,12 +12,11 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Value, cmd};
-use tokio::sync::watch;
 
 use super::migration_target;
-use crate::backend::net::settings::BackendSettings;
 use crate::backend::redis::client::connection::CommandError;
 use crate::backend::redis::client::endpoint::{Endpoint, NamedBy, ServerLocator};
+use crate::backend::redis::client::environment::Environment;
 use crate::backend::redis::client::error::add_address;
 use crate::backend::redis::client::hash_slot::SLOTS;
 use crate::backend::redis::client::reply::{self, field};
@@ -28,7 +27,7 @@ use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::{
     Applied, Away, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT,
 };
-use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::background::runtime::Deadline;
 use crate::health::latency::MAX_ROUND_TRIP;
 use crate::sync::Mutex;
 
@@ -40,10 +39,8 @@ const RETRY_DELAY_MS: Range<u64> = 5..40;
 
 pub(crate) struct Cluster {
     seeds: Vec<Endpoint>,
-    settings: BackendSettings,
+    environment: Environment,
     has_seen_replica: Arc<AtomicBool>,
-    data_loss_epoch: Arc<watch::Sender<u64>>,
-    background: RuntimeRef,
     map: Mutex<SlotMap>,
     /// Held while the slot map is fetched, so that concurrent callers cause only one request. It is
     /// a tokio mutex because it is held across awaits.
@@ -67,18 +64,11 @@ struct SlotOwner {
 }
 
 impl Cluster {
-    pub(crate) fn new(
-        seeds: Vec<Endpoint>,
-        settings: BackendSettings,
-        data_loss_epoch: Arc<watch::Sender<u64>>,
-        background: &RuntimeRef,
-    ) -> Arc<Self> {
+    pub(crate) fn new(seeds: Vec<Endpoint>, environment: &Environment) -> Arc<Self> {
         Arc::new(Self {
             seeds,
-            settings,
+            environment: environment.clone(),
             has_seen_replica: Arc::default(),
-            data_loss_epoch,
-            background: background.clone(),
             map: Mutex::default(),
             refresh_lock: tokio::sync::Mutex::default(),
         })
@@ -269,14 +259,9 @@ impl Cluster {
             endpoint: endpoint.clone(),
             cluster: Arc::downgrade(self),
         };
-        let node = Master::new(
-            Arc::new(locator),
-            Observer::new(&self.settings, Witnesses::Cluster, Arc::clone(&self.has_seen_replica)),
-            None,
-            &self.settings,
-            &self.data_loss_epoch,
-            &self.background,
-        );
+        let has_seen_replica = Arc::clone(&self.has_seen_replica);
+        let observer = Observer::new(&self.environment.settings, Witnesses::Cluster, has_seen_replica);
+        let node = Master::new(Arc::new(locator), observer, None, &self.environment);
         map.nodes.insert(Arc::from(address), (endpoint, node.clone()));
         Ok(node)
     }
@@ -382,7 +367,7 @@ impl Cluster {
         map.version += 1;
         drop(map);
         if changed {
-            self.data_loss_epoch.send_modify(|count| *count += 1);
+            self.environment.data_loss_epoch.send_modify(|count| *count += 1);
         }
     }
 
@@ -423,7 +408,7 @@ impl ServerLocator for NodeLocator {
             let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
                 return std::future::pending().await;
             };
-            while let Some(background) = cluster.background.get() {
+            while let Some(background) = cluster.environment.background.get() {
                 let version = cluster.map.lock().version;
                 let deadline = Deadline::after(&background, REPLY_TIMEOUT);
                 cluster.refresh(version, &deadline).await;

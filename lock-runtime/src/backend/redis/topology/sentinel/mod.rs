@@ -22,8 +22,8 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::reports::{Address, Heard};
-use crate::backend::net::settings::BackendSettings;
 use crate::backend::redis::client::endpoint::{Endpoint, NamedBy, ServerLocator};
+use crate::backend::redis::client::environment::Environment;
 use crate::backend::redis::client::error::{is_login_refused, no_reply};
 use crate::backend::redis::client::url::{self, Sentinel};
 use crate::backend::redis::master::observer::{Observer, Witnesses};
@@ -73,13 +73,8 @@ struct Known {
 impl SentinelLocator {
     /// Creates a locator for the master of `service`. Fails with [`LockError::InvalidUrl`], which
     /// names the invalid part.
-    pub(crate) fn new(
-        urls: &[Url],
-        service: &str,
-        settings: &BackendSettings,
-        data_loss_epoch: Arc<Sender<u64>>,
-        background: RuntimeRef,
-    ) -> Result<Self, LockError> {
+    pub(crate) fn new(urls: &[Url], service: &str, environment: &Environment) -> Result<Self, LockError> {
+        let settings = &environment.settings;
         let mut listed = Vec::new();
         let mut master = None;
         for url in urls {
@@ -97,10 +92,10 @@ impl SentinelLocator {
             observer: Observer::new(settings, Witnesses::Sentinels(Arc::clone(&requested)), Arc::default()),
             requested,
             failover_epoch: Sender::new(0),
-            data_loss_epoch,
+            data_loss_epoch: Arc::clone(&environment.data_loss_epoch),
             current: Mutex::default(),
             has_warned: AtomicBool::new(false),
-            background,
+            background: environment.background.clone(),
         })))
     }
 
