@@ -34,6 +34,21 @@ pub(crate) fn text(reply: &Value) -> Option<String> {
     }
 }
 
+/// Unlike `Value::as_sequence`, this does not take nil for an empty array.
+pub(crate) fn array(reply: &Value) -> Option<&[Value]> {
+    match reply {
+        Value::Array(parts) => Some(parts),
+        _ => None,
+    }
+}
+
+pub(crate) fn number(reply: &Value) -> Option<u64> {
+    match reply {
+        Value::Int(number) => u64::try_from(*number).ok(),
+        _ => None,
+    }
+}
+
 /// Returns the names and values of a map in turn, as RESP2 sends them.
 pub(crate) fn pairs(reply: Value) -> Option<Vec<Value>> {
     match reply {

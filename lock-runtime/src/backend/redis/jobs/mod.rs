@@ -35,6 +35,7 @@ use crate::backend::jobs::{
     UNSUPPORTED_ERROR, representative,
 };
 use crate::backend::redis::client::batch::command;
+use crate::backend::redis::client::reply::number;
 use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::redis::master::terms::Stake;
 use crate::backend::redis::topology::Topology;
@@ -318,6 +319,6 @@ impl JobBackend for RedisJobBackend {
         let retries = u8::from(action == DeadJobAction::Retry);
         // Finding nothing is at stake too, because an earlier copy may have swept the jobs.
         let script = self.queue.change(&SWEEP_DEAD, |_| true).arg(range).arg(retries);
-        Box::pin(self.request("sweep_dead", script, timeout, reply::number))
+        Box::pin(self.request("sweep_dead", script, timeout, number))
     }
 }

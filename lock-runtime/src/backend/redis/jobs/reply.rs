@@ -15,6 +15,7 @@ use crate::backend::jobs::{
     Cancellation, DeadJob, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, PollDuty,
     SettleReply, UnsupportedJob,
 };
+use crate::backend::redis::client::reply::{array, number};
 use crate::backend::{Applied, Away, BackendError, BackendErrorKind};
 
 /// Builds the error for an unexpected reply. Omits the reply, which may be megabytes of user data.
@@ -178,13 +179,6 @@ fn code<T, const N: usize>(reply: &Value, meanings: [T; N]) -> Option<T> {
     meanings.into_iter().nth(number(reply)?.try_into().ok()?)
 }
 
-pub(super) fn number(reply: &Value) -> Option<u64> {
-    match reply {
-        Value::Int(number) => u64::try_from(*number).ok(),
-        _ => None,
-    }
-}
-
 /// Parses the reply of the Lua function `describe`.
 fn record(reply: &Value) -> Option<JobRecord> {
     let [id, state, at, record, payload] = array(reply)? else {
@@ -207,13 +201,6 @@ fn record(reply: &Value) -> Option<JobRecord> {
         cause: text("cause").or_else(|| text("unsupported")),
         error: text("error"),
     })
-}
-
-fn array(reply: &Value) -> Option<&[Value]> {
-    match reply {
-        Value::Array(parts) => Some(parts),
-        _ => None,
-    }
 }
 
 fn list<T>(reply: &Value, one: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {

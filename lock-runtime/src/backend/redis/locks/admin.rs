@@ -128,7 +128,7 @@ impl RedisBackend {
 
     /// Records who is force-releasing the lock. `holder` is the reply of `read_value`.
     async fn record_forced_release(&self, name: &str, holder: &Value, by: &str, deadline: &Deadline) {
-        let Ok(Some(lock)) = reply::stored(holder) else {
+        let Ok(Some(HeldLock { lock, .. })) = reply::held_lock(name, holder) else {
             return;
         };
         let token = if is_shared(lock.value.as_bytes()) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
+use crate::backend::redis::client::reply::{array, number, pairs};
 pub(crate) use crate::backend::redis::client::reply::{text, unexpected};
 use crate::backend::{Acquired, BackendResult, Fences, Notification, Record, Refusal, Released, Renewed};
 use crate::fence::Fence;
@@ -130,11 +131,10 @@ pub(super) fn renewed(reply: BackendResult<Value>, count: usize) -> Vec<BackendR
 
 /// Parses the reply of `inspect.lua`.
 pub(super) fn held_lock(name: &str, reply: &Value) -> BackendResult<Option<HeldLock>> {
-    let parts = match reply {
-        Value::Nil => return Ok(None),
-        Value::Array(parts) => parts.as_slice(),
-        _ => return Err(unexpected(reply)),
-    };
+    if *reply == Value::Nil {
+        return Ok(None);
+    }
+    let parts = array(reply).unwrap_or_default();
     let Some(([Value::BulkString(value), Value::Int(pttl), Value::Int(holders)], waiting)) = parts.split_first_chunk()
     else {
         return Err(unexpected(reply));
@@ -157,34 +157,19 @@ pub(super) fn held_lock(name: &str, reply: &Value) -> BackendResult<Option<HeldL
 
 /// Parses the reply to PUBSUB NUMSUB: names of channels, each with its number of subscribers.
 pub(crate) fn subscriber_counts(reply: Value) -> Vec<usize> {
-    let count = |number: &Value| match number {
-        Value::Int(number) => usize::try_from(*number).unwrap_or_default(),
-        _ => 0,
-    };
-    match reply {
-        Value::Array(parts) => parts.iter().skip(1).step_by(2).map(count).collect(),
-        // With the RESP3 protocol, the reply may be a map instead of a flat array.
-        Value::Map(pairs) => pairs.iter().map(|(_, number)| count(number)).collect(),
-        _ => Vec::new(),
-    }
+    let fields = pairs(reply).unwrap_or_default();
+    let count = |field| usize::try_from(number(field)?).ok();
+    let counts = fields.iter().skip(1).step_by(2).map(count);
+    counts.map(Option::unwrap_or_default).collect()
 }
 
 pub(super) fn scanned(reply: &Value) -> BackendResult<(String, Vec<String>)> {
-    if let Value::Array(parts) = reply
-        && let [cursor, Value::Array(names)] = parts.as_slice()
+    if let Some([cursor, Value::Array(names)]) = array(reply)
         && let Some(cursor) = text(cursor)
     {
         return Ok((cursor, names.iter().filter_map(text).collect()));
     }
     Err(unexpected(reply))
-}
-
-pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
-    match (raw_value(reply)?, reply.as_sequence()) {
-        (None, _) => Ok(None),
-        (Some(value), Some([_, Value::Int(pttl), ..])) => Ok(Some(stored_lock(value, *pttl))),
-        _ => Err(unexpected(reply)),
-    }
 }
 
 /// Builds a `StoredLock` from a lock's value and PTTL. Invalid UTF-8, which another Redis client
@@ -196,12 +181,9 @@ pub(super) fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
 /// Returns the lock's value from `reply`, without the [`WAITERS_FLAG`]. The bytes are not
 /// decoded, so that they still match if they are sent back to the server for a comparison.
 pub(super) fn raw_value(reply: &Value) -> BackendResult<Option<&[u8]>> {
-    match reply {
-        Value::Nil => Ok(None),
-        Value::Array(parts) => match parts.first() {
-            Some(Value::BulkString(value)) => Ok(Some(without_waiters_flag(value))),
-            _ => Err(unexpected(reply)),
-        },
+    match array(reply) {
+        Some([Value::BulkString(value), ..]) => Ok(Some(without_waiters_flag(value))),
+        None if *reply == Value::Nil => Ok(None),
         _ => Err(unexpected(reply)),
     }
 }

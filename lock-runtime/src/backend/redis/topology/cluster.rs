@@ -19,7 +19,7 @@ use crate::backend::redis::client::endpoint::{Endpoint, NamedBy, ServerLocator};
 use crate::backend::redis::client::environment::Environment;
 use crate::backend::redis::client::error::add_address;
 use crate::backend::redis::client::hash_slot::SLOTS;
-use crate::backend::redis::client::reply::{self, field};
+use crate::backend::redis::client::reply::{self, array, field};
 use crate::backend::redis::master::Master;
 use crate::backend::redis::master::link::Link;
 use crate::backend::redis::master::observer::{Observer, Witnesses};
@@ -485,13 +485,6 @@ fn parse_masters(reply: &Value, asked: &str) -> Option<Vec<Option<Arc<str>>>> {
         }
     }
     Some(masters)
-}
-
-fn array(reply: &Value) -> Option<&[Value]> {
-    match reply {
-        Value::Array(parts) => Some(parts),
-        _ => None,
-    }
 }
 
 /// Returns true for the placeholders that a node announces when it has no host name.
