@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::acquire_arguments::AcquireArguments;
-use super::{RedisBackend, millis, reply};
+use super::{RedisBackend, acquire_arguments, millis, reply};
 use crate::backend::outbox::cleanup::{self, AcquireGuard};
 use crate::backend::posted::{Post, Success};
 use crate::backend::redis::client::batch::{Operation, Replies};
@@ -222,15 +221,11 @@ impl RedisBackend {
         } else {
             &ACQUIRE
         };
-        script
+        let script = script
             .keys(3 * keys.len() + 1 + usize::from(result.is_some()))
             .args(keys.iter().map(|key| self.lock_keys(key.name())))
-            .arg((names.fences(claim.name()), result))
-            .arg(AcquireArguments::new(
-                claim,
-                request,
-                &self.0.subscriptions.granted_channel,
-            ))
+            .arg((names.fences(claim.name()), result));
+        acquire_arguments::append(script, claim, request, &self.0.subscriptions.granted_channel)
     }
 
     /// Runs an acquire script, and records the request in `in_flight`. Returns `None` and changes
