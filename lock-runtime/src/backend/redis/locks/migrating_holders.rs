@@ -11,7 +11,7 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use super::release::{Wake, release_script, remaining_ms};
+use super::release::{Wake, remaining_ms};
 use super::{RedisBackend, millis, reply};
 use crate::backend::outbox::{LateRequest, Target};
 use crate::backend::redis::key_names::KeyNames;
@@ -88,7 +88,7 @@ impl RedisBackend {
         };
         let holders = self.set_holder_expiry(claim, stay_ms, deadline).await?;
         if holders.is_empty {
-            let delete = release_script(self.names(), name, value, AfterRelease::Nothing, Wake::Waiters);
+            let delete = self.release_script(name, value, AfterRelease::Nothing, Wake::Waiters);
             let deleted = topology.run(name, &delete, deadline).await;
             deleted.map_err(BackendError::in_later_step)?;
         } else if holders.was_holder {

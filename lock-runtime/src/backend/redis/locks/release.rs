@@ -11,7 +11,6 @@ use crate::backend::outbox::cleanup::Server;
 use crate::backend::posted::{Post, Success};
 use crate::backend::redis::client::batch::{Operation, Replies};
 use crate::backend::redis::client::connection::CommandError;
-use crate::backend::redis::key_names::KeyNames;
 use crate::backend::redis::master::link::{Link, Sent};
 use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::redis::master::terms::Terms;
@@ -154,7 +153,7 @@ impl RedisBackend {
         if let Some(reply) = unless_forbidden(topology.run_unsplit(name, script, deadline).await)? {
             return reply::released(&reply);
         }
-        let script = release_script(self.names(), name, value, after, Wake::Waiters);
+        let script = self.release_script(name, value, after, Wake::Waiters);
         reply::released(&topology.run(name, &script, deadline).await?)
     }
 
@@ -182,6 +181,15 @@ impl RedisBackend {
         self.0.turns_for_pollers.then(|| self.names().next_gap(name))
     }
 
+    /// Builds a script call that releases a lock without granting it to a waiter.
+    pub(crate) fn release_script(&self, name: &str, value: &[u8], after: AfterRelease, wake: Wake) -> ScriptCall {
+        let script = RELEASE_WITHOUT_QUEUE.keys(1).arg((name, value, remaining_ms(after)));
+        match wake {
+            Wake::Waiters => script.arg(self.names().free_channel(name)),
+            Wake::Nobody => script.arg(""),
+        }
+    }
+
     /// Builds a call of `release.lua`, to which the caller may append the argument `kind`.
     pub(super) fn release_with_queue(&self, name: &str, value: impl ToRedisArgs, after: AfterRelease) -> ScriptCall {
         self.release_with_key(name, self.next_gap(name), value, after)
@@ -205,21 +213,6 @@ impl RedisBackend {
 fn released(replies: &Replies) -> Option<Success> {
     let reply = replies.get(0).filter(|reply| matches!(reply, Value::Int(0..)))?;
     matches!(reply::released(reply), Ok(Released::Done)).then_some(Success::Released)
-}
-
-/// Builds a script call that releases a lock without granting it to a waiter.
-pub(crate) fn release_script(
-    names: KeyNames<'_>,
-    name: &str,
-    value: &[u8],
-    after: AfterRelease,
-    wake: Wake,
-) -> ScriptCall {
-    let script = RELEASE_WITHOUT_QUEUE.keys(1).arg((name, value, remaining_ms(after)));
-    match wake {
-        Wake::Waiters => script.arg(names.free_channel(name)),
-        Wake::Nobody => script.arg(""),
-    }
 }
 
 /// How long the lock remains held after the release, in milliseconds.

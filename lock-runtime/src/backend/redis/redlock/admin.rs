@@ -15,7 +15,7 @@ use super::{no_majority, quorum};
 use crate::backend::redis::locks::admin::new_names;
 #[cfg(feature = "__admin")]
 use crate::backend::redis::locks::namespaces;
-use crate::backend::redis::locks::release::{Wake, release_script};
+use crate::backend::redis::locks::release::Wake;
 use crate::backend::{Admin, AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease, REPLY_GRACE};
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Backend, Search, SearchPage};
@@ -57,13 +57,7 @@ impl Admin for RedlockBackend {
             let members = self.0.members.iter();
             let replies = join_all(members.map(|member| {
                 let script = move |value: &[u8]| {
-                    release_script(
-                        member.names(),
-                        request.name,
-                        value,
-                        AfterRelease::Nothing,
-                        Wake::Waiters,
-                    )
+                    member.release_script(request.name, value, AfterRelease::Nothing, Wake::Waiters)
                 };
                 member.force_release_by(request, script, timeout)
             }))

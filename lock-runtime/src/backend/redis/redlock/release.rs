@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::fan_out::FanOut;
 use super::no_majority;
 use super::quorum::ReleaseCount;
-use super::server_requests::release_vote_script;
 use super::servers::QuorumServers;
 use super::votes_in_flight::{PendingClaim, VoteRequest};
 use crate::backend::outbox::{LateRequest, SendRelease, Target};
@@ -103,7 +102,8 @@ impl ServerRelease {
 
     async fn send(self: Arc<Self>, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
         let member = &self.servers.members[self.server];
-        let request = release_vote_script(&self.claim, after, self.wake);
+        let value = self.claim.value.text();
+        let request = member.release_script(self.claim.name(), value.as_bytes(), after, self.wake);
         if let AfterRelease::TakenFor(remaining) = after
             && let Err(failure) = member.record_ttl(remaining, timeout).await
         {

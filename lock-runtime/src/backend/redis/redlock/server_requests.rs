@@ -6,14 +6,13 @@ use redis::{Cmd, Value, cmd};
 
 use crate::backend::redis::client::connection::CommandError;
 use crate::backend::redis::key_names::KeyNames;
-use crate::backend::redis::locks::release::{Wake, release_script};
 use crate::backend::redis::locks::reply::{self, remaining, unexpected};
 use crate::backend::redis::locks::{RedisBackend, millis};
 use crate::backend::redis::master::link::Link;
 use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::redis::master::terms::{Requires, Stake, Terms};
 use crate::backend::redis::scripts::{ACQUIRE_VOTE, RAISE_FENCE};
-use crate::backend::{AfterRelease, Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Released};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind, BackendResult, Claim, Released};
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;
 
@@ -88,12 +87,6 @@ pub(super) fn raise_fence_script(claim: &Claim, fence: Fence) -> ScriptCall {
     let counter = KeyNames::new(claim.key().namespace()).fence_counter();
     let options = (fence.get(), claim.value.text());
     RAISE_FENCE.keys(2).arg((counter, claim.name())).arg(options)
-}
-
-pub(super) fn release_vote_script(claim: &Claim, leave: AfterRelease, wake: Wake) -> ScriptCall {
-    let names = KeyNames::new(claim.key().namespace());
-    let value = claim.value.text();
-    release_script(names, claim.name(), value.as_bytes(), leave, wake)
 }
 
 impl RedisBackend {
