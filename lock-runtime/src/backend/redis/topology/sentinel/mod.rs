@@ -119,7 +119,7 @@ impl Sentinels {
         let lookups = self.listed.iter().flatten().map(Endpoint::until_resolved);
         lookups.collect::<FuturesUnordered<_>>().next().await;
         let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
-        let query = |sentinel| queries::master(sentinel, &self.service, &self.background);
+        let query = |sentinel| self.query_master(sentinel);
         let mut replies: FuturesUnordered<_> = self.listed.iter().map(query).collect();
         let mut votes: BTreeMap<Option<Address>, usize> = BTreeMap::new();
         let mut failures = Vec::new();

@@ -2,6 +2,7 @@
 
 use redis::{Cmd, Value};
 
+use super::Sentinels;
 use super::reports::{Address, Report};
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::endpoint::Endpoint;
@@ -10,68 +11,58 @@ use crate::backend::redis::client::reply::{text, unexpected};
 use crate::backend::redis::client::url::Sentinel;
 use crate::backend::{Away, BackendError, BackendErrorKind, BackendResult};
 use crate::background::clock::BootInstant;
-use crate::background::runtime::RuntimeRef;
 
-/// Returns `None` if the sentinel does not know the service.
-pub(super) async fn master(
-    sentinel: &Sentinel,
-    service: &str,
-    background: &RuntimeRef,
-) -> BackendResult<Option<Address>> {
-    Ok(query(sentinel, service, &[], background).await?.0)
-}
+/// The master's address, and the replies to the further subcommands.
+type Replies = (Option<Address>, Vec<Value>);
 
-/// Returns the report, and whether the sentinel has refused a part of it.
-pub(super) async fn report(
-    sentinel: &Sentinel,
-    service: &str,
-    began: BootInstant,
-    background: &RuntimeRef,
-) -> BackendResult<Option<(Report, bool)>> {
-    let (master, replies) = query(sentinel, service, &["MASTER", "SENTINELS"], background).await?;
-    let is_incomplete = replies.iter().any(|reply| matches!(reply, Value::ServerError(_)));
-    let [details, peers] = replies.try_into().unwrap_or_default();
-    Ok(master.map(|master| (Report::parse(began, master, details, peers), is_incomplete)))
-}
-
-/// Asks for the master's address, and sends `more` subcommands, which may fail. They share a
-/// connection, because an address may lead to any of several sentinels.
-async fn query(
-    sentinel: &Sentinel,
-    service: &str,
-    more: &[&str],
-    background: &RuntimeRef,
-) -> BackendResult<(Option<Address>, Vec<Value>)> {
-    let names = ["GET-MASTER-ADDR-BY-NAME"].iter().chain(more);
-    let requests = Vec::from_iter(names.map(|name| command(("SENTINEL", name, service))));
-    let mut last = BackendError::transient(Away::No, "");
-    for endpoint in sentinel {
-        match query_endpoint(endpoint, &requests, background).await {
-            // A permanent failure may mean that the sentinel refused this login. Try the next
-            // `endpoint`, which is the same sentinel with the master's credentials.
-            Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
-            reply => return reply,
-        }
+impl Sentinels {
+    /// Returns `None` if the sentinel does not know the service.
+    pub(super) async fn query_master(&self, sentinel: &Sentinel) -> BackendResult<Option<Address>> {
+        Ok(self.query(sentinel, &[]).await?.0)
     }
-    Err(last)
-}
 
-async fn query_endpoint(
-    sentinel: &Endpoint,
-    requests: &[Cmd],
-    background: &RuntimeRef,
-) -> BackendResult<(Option<Address>, Vec<Value>)> {
-    let connection = sentinel.open().await?;
-    let replies = background.time_login(connection.send_unbatched(requests)).await;
-    let mut replies = replies.map_err(classify)?.into_iter();
-    let master = match replies.next().unwrap_or_default().extract_error().map_err(classify)? {
-        Value::Nil => None,
-        Value::Array(parts) => {
-            let mut parts = parts.iter().filter_map(text);
-            let host = parts.next();
-            host.zip(parts.next().and_then(|port| port.parse().ok()))
+    /// Returns the report, and whether the sentinel has refused a part of it.
+    pub(super) async fn query_report(
+        &self,
+        sentinel: &Sentinel,
+        began: BootInstant,
+    ) -> BackendResult<Option<(Report, bool)>> {
+        let (master, replies) = self.query(sentinel, &["MASTER", "SENTINELS"]).await?;
+        let is_incomplete = replies.iter().any(|reply| matches!(reply, Value::ServerError(_)));
+        let [details, peers] = replies.try_into().unwrap_or_default();
+        Ok(master.map(|master| (Report::parse(began, master, details, peers), is_incomplete)))
+    }
+
+    /// Asks for the master's address, and sends `more` subcommands, which may fail. They share a
+    /// connection, because an address may lead to any of several sentinels.
+    async fn query(&self, sentinel: &Sentinel, more: &[&str]) -> BackendResult<Replies> {
+        let names = ["GET-MASTER-ADDR-BY-NAME"].iter().chain(more);
+        let requests = Vec::from_iter(names.map(|name| command(("SENTINEL", name, &self.service))));
+        let mut last = BackendError::transient(Away::No, "");
+        for endpoint in sentinel {
+            match self.query_endpoint(endpoint, &requests).await {
+                // A permanent failure may mean that the sentinel refused this login. Try the next
+                // `endpoint`, which is the same sentinel with the master's credentials.
+                Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
+                reply => return reply,
+            }
         }
-        other => return Err(unexpected(&other)),
-    };
-    Ok((master, replies.collect()))
+        Err(last)
+    }
+
+    async fn query_endpoint(&self, sentinel: &Endpoint, requests: &[Cmd]) -> BackendResult<Replies> {
+        let connection = sentinel.open().await?;
+        let replies = self.background.time_login(connection.send_unbatched(requests)).await;
+        let mut replies = replies.map_err(classify)?.into_iter();
+        let master = match replies.next().unwrap_or_default().extract_error().map_err(classify)? {
+            Value::Nil => None,
+            Value::Array(parts) => {
+                let mut parts = parts.iter().filter_map(text);
+                let host = parts.next();
+                host.zip(parts.next().and_then(|port| port.parse().ok()))
+            }
+            other => return Err(unexpected(&other)),
+        };
+        Ok((master, replies.collect()))
+    }
 }

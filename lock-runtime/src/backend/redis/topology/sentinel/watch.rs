@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::reports::{Address, Heard, Report};
-use super::{Known, Sentinels, queries};
+use super::{Known, Sentinels};
 use crate::backend::REPLY_TIMEOUT;
 use crate::backend::redis::client::endpoint::{Endpoint, NamedBy};
 use crate::backend::redis::client::error::code;
@@ -66,8 +66,7 @@ impl Sentinels {
         let began = runtime.clock.now();
         let limit = REPORT_TIMEOUT.max(runtime.latency.get().min(MAX_ROUND_TRIP) * 4);
         drop(runtime);
-        let query = queries::report(sentinel, &self.service, began, &self.background);
-        let report = match timeout(limit, query).await {
+        let report = match timeout(limit, self.query_report(sentinel, began)).await {
             Ok(Ok(Some((report, is_incomplete)))) => {
                 if is_incomplete {
                     self.warn_of_permissions();
@@ -119,11 +118,8 @@ impl Sentinels {
     /// Believes the message at once, because the replica may be promoted before a query has ended.
     fn record_try_failover(&self, address: &Address) {
         let Some(runtime) = self.background.get() else { return };
-        if let Some(report) = self
-            .known
-            .lock()
-            .get_mut(address)
-            .and_then(|it| it.heard.report.as_mut())
+        if let Some(known) = self.known.lock().get_mut(address)
+            && let Some(report) = &mut known.heard.report
         {
             report.is_replacing = true;
             report.at = runtime.clock.now();
