@@ -22,7 +22,6 @@ use crate::backend::{
 };
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;
-use crate::holder::StoredLock;
 
 /// The bounds of the time, a tenth of the ttl, after which a vote counts as slow.
 const MIN_SLOW_VOTE: Duration = Duration::from_millis(50);
@@ -141,9 +140,7 @@ impl QuorumServers {
                     fence
                 }
             }
-            VoteResult::Held(holder) => {
-                return Ok(Acquired::refused(holder.unwrap_or_else(|| StoredLock::unknown(None))));
-            }
+            VoteResult::Held(holder) => return Ok(Acquired::refused(holder)),
             VoteResult::Split => return Err(split_vote(&count.failures)),
             VoteResult::Undecided => return Err(no_majority(count.failures, "processed the lock request")),
         };

@@ -15,7 +15,7 @@ pub(super) enum VoteResult {
     Granted(GrantedVotes),
     /// Another claim holds a majority.
     /// [`StoredLock::remaining`] is the time until the lock is free on a majority.
-    Held(Option<StoredLock>),
+    Held(StoredLock),
     /// No claim has a majority of the votes received. A server that is down counts for no claim.
     /// Otherwise two competing claims could each conclude that the other holds the lock.
     Split,
@@ -92,7 +92,7 @@ impl VoteCount {
     /// Returns the result once no outstanding vote can change it.
     pub(super) fn result(&self) -> Option<VoteResult> {
         let counted = self.answered() + self.failures.len();
-        let certain = self.granted >= self.quorum || counted == self.servers || self.most_rival_votes() >= self.quorum;
+        let certain = self.granted >= self.quorum || counted == self.servers || self.rival_with_majority().is_some();
         certain.then(|| self.final_result())
     }
 
@@ -103,9 +103,9 @@ impl VoteCount {
             VoteResult::Granted(self.grants)
         } else if answered < self.quorum {
             VoteResult::Undecided
-        } else if self.most_rival_votes() >= self.quorum {
-            let lock = |(holder, _)| StoredLock::new(String::from_utf8_lossy(holder), self.time_until_majority_free());
-            VoteResult::Held(self.rival_votes().map(lock))
+        } else if let Some(holder) = self.rival_with_majority() {
+            let holder = String::from_utf8_lossy(holder);
+            VoteResult::Held(StoredLock::new(holder, self.time_until_majority_free()))
         } else {
             VoteResult::Split
         }
@@ -115,16 +115,10 @@ impl VoteCount {
         self.granted + self.busy_votes.len()
     }
 
-    fn most_rival_votes(&self) -> usize {
-        self.rival_votes().map_or(0, |(_, votes)| votes)
-    }
-
-    /// Returns the rival claim with the most votes, and its vote count.
-    fn rival_votes(&self) -> Option<(&[u8], usize)> {
-        let holders = self.busy_votes.iter().map(|(_, holder)| holder.as_slice());
-        let votes = |holder| holders.clone().filter(|other| *other == holder).count();
-        let rivals = holders.clone().map(|holder| (holder, votes(holder)));
-        rivals.max_by_key(|&(holder, votes)| (votes, holder))
+    fn rival_with_majority(&self) -> Option<&[u8]> {
+        let holders = || self.busy_votes.iter().map(|(_, holder)| holder.as_slice());
+        let votes = |holder| holders().filter(|other| *other == holder).count();
+        holders().find(|holder| votes(*holder) >= self.quorum)
     }
 
     /// Returns the time until enough rival votes have expired for this claim to win a majority.
@@ -321,12 +315,12 @@ mod tests {
     }
 
     fn held_by(holder: &str, seconds: Option<u32>) -> VoteResult {
-        VoteResult::Held(Some(StoredLock {
+        VoteResult::Held(StoredLock {
             value: holder.to_owned(),
             remaining: seconds.map(|seconds| SECOND * seconds),
             key_index: 0,
             tie: None,
-        }))
+        })
     }
 
     fn none() -> BackendResult<Vote> {
