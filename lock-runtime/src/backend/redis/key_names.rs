@@ -86,18 +86,9 @@ impl<'a> KeyNames<'a> {
         self.parts_beside_lock(kind, tag_of(slot(lock)).as_str(), lock).concat()
     }
 
-    fn parts_beside_lock<'b>(self, kind: &'b str, tag: &'b str, lock: &'b str) -> [&'b str; 6]
-    where
-        'a: 'b,
-    {
-        [
-            self.namespace,
-            RESERVED_PREFIX,
-            kind,
-            tag,
-            "}:",
-            self.without_namespace(lock),
-        ]
+    fn parts_beside_lock(self, kind: &'a str, tag: &'a str, lock: &'a str) -> [&'a str; 6] {
+        let key = self.without_namespace(lock);
+        [self.namespace, RESERVED_PREFIX, kind, tag, "}:", key]
     }
 
     /// Calls `write` with the parts of [`waiters`](Self::waiters) and of

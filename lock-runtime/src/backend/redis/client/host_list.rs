@@ -62,16 +62,11 @@ impl<'a> HostList<'a> {
                  `redis+sentinel://host:26379,host:26379/mymaster`",
             ));
         }
-        let service = percent_encoding::percent_decode_str(service)
-            .decode_utf8()
-            .map_err(|_| {
-                invalid(
-                    "service",
-                    "the service name (Sentinel's master name) is not valid UTF-8",
-                )
-            })?
-            .into_owned();
-        Ok((Self { path, ..self }, service))
+        let Ok(service) = percent_encoding::percent_decode_str(service).decode_utf8() else {
+            let reason = "the service name (Sentinel's master name) is not valid UTF-8";
+            return Err(invalid("service", reason));
+        };
+        Ok((Self { path, ..self }, service.into_owned()))
     }
 
     pub(crate) fn urls(&self) -> Result<Vec<Url>, LockError> {

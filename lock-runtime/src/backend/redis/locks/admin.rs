@@ -181,7 +181,7 @@ impl RedisBackend {
         // Read the first lock on its own, which loads the script on the server if necessary. The
         // pipelined reads cannot load it.
         locks.push(self.read_again(first).await?);
-        let mut replies = self.read_together(rest).await.into_iter();
+        let mut replies = self.read_together(rest).await.unwrap_or_default().into_iter();
         for name in rest {
             locks.push(match replies.next() {
                 Some(Ok(reply)) => reply::held_lock(name, &reply)?,
@@ -221,24 +221,16 @@ impl RedisBackend {
         reply::held_lock(name, &reply.await?)
     }
 
-    /// Pipelines one request per lock. Returns no replies if the connection fails.
-    async fn read_together(&self, names: &[String]) -> Vec<BackendResult<Value>> {
-        let Some(first) = names.first() else {
-            return Vec::new();
-        };
-        let Ok(deadline) = self.deadline(PAGE_TIMEOUT) else {
-            return Vec::new();
-        };
+    /// Pipelines one request per lock. Returns `None` if the connection fails.
+    async fn read_together(&self, names: &[String]) -> Option<Vec<BackendResult<Value>>> {
+        let first = names.first()?;
+        let deadline = self.deadline(PAGE_TIMEOUT).ok()?;
         let request = |name: &String| self.inspect_script(name).arg(MAX_VALUE_BYTES).into_command();
         let requests: Vec<_> = names.iter().map(request).collect();
-        let Ok(link) = self.0.topology.link(first, &deadline).await else {
-            return Vec::new();
-        };
+        let link = self.0.topology.link(first, &deadline).await.ok()?;
         let sent = link.send(Operation::Commands(&requests), None, &deadline);
-        match sent.receive(Terms::PLAIN, |_| false, &deadline).await {
-            Ok(replies) => Vec::from_iter(link.connection().check_each(replies).map(|reply| Ok(reply?))),
-            Err(_) => Vec::new(),
-        }
+        let replies = sent.receive(Terms::PLAIN, |_| false, &deadline).await.ok()?;
+        Some(link.connection().check_each(replies).map(|reply| Ok(reply?)).collect())
     }
 
     fn inspect_script(&self, name: &str) -> ScriptCall {

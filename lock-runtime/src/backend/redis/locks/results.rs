@@ -49,7 +49,10 @@ impl ResultBackend for RedisBackend {
 
     #[cfg(feature = "__admin")]
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        Box::pin(self.read_result(name, timeout))
+        Box::pin(async move {
+            let get = command(("GET", self.names().result(name)));
+            Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
+        })
     }
 
     #[cfg(feature = "__admin")]
@@ -79,12 +82,6 @@ impl RedisBackend {
     /// Makes a script beside the lock `name` wait for the replica, if its reply `is_at_stake`.
     fn as_change(&self, name: &str, script: ScriptCall, is_at_stake: fn(&Value) -> bool) -> ScriptCall {
         script.on(Terms::change(&self.fence_stream(name)), is_at_stake)
-    }
-
-    #[cfg(feature = "__admin")]
-    async fn read_result(&self, name: &str, timeout: Duration) -> BackendResult<Option<String>> {
-        let get = command(("GET", self.names().result(name)));
-        Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
     }
 
     /// Returns the cached result, once the replicas have it too. `bytes` is its size, if known.

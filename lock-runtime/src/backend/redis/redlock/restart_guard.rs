@@ -146,8 +146,9 @@ impl RestartGuard {
     async fn query_others(&self, index: usize) -> Vec<ServerMemory> {
         let others = self.endpoints.iter().enumerate().filter(|(other, _)| *other != index);
         let queries = others.map(|(_, endpoint)| async move {
-            let memory = timeout(QUERY_TIMEOUT, query_memory(endpoint, self.names())).await;
-            memory.ok()?.ok()
+            let query = async { read_memory(&endpoint.open().await?, self.names()).await };
+            let (_, memory) = timeout(QUERY_TIMEOUT, query).await.ok()?.ok()?;
+            Some(memory)
         });
         join_all(queries).await.into_iter().flatten().collect()
     }
@@ -161,12 +162,6 @@ struct ServerMemory {
     has_valid_marker: bool,
     longest_ttl: Option<Duration>,
     fence: Option<u64>,
-}
-
-async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> BackendResult<ServerMemory> {
-    let connection = endpoint.open().await?;
-    let (_, memory) = read_memory(&connection, names).await?;
-    Ok(memory)
 }
 
 async fn read_memory(connection: &Multiplexer, names: KeyNames<'_>) -> BackendResult<(ServerRun, ServerMemory)> {
@@ -231,10 +226,7 @@ impl GuardedServer {
                 ..BackendError::permanent(reason)
             });
         }
-        if self.guard.is_operator {
-            return Ok(());
-        }
-        if own.has_valid_marker {
+        if self.guard.is_operator || own.has_valid_marker {
             return Ok(());
         }
         let others = self.guard.query_others(self.index).await;

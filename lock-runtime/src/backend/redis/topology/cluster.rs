@@ -240,19 +240,13 @@ impl Cluster {
         if let Some((_, node)) = map.nodes.get(address) {
             return Ok(node.clone());
         }
-        let (host, port) = address
-            .rsplit_once(':')
-            .filter(|(host, _)| !is_unnamed(host.as_bytes()))
-            .and_then(|(host, port)| Some((host, port.parse().ok()?)))
-            .ok_or_else(|| {
-                BackendError::transient(
-                    Away::No,
-                    format!(
-                        "a Redis Cluster node advertises the invalid address `{address}`; check \
-                     `cluster-preferred-endpoint-type` and `cluster-announce-*` on the nodes"
-                    ),
-                )
-            })?;
+        let Some((host, port)) = host_and_port(address) else {
+            let reason = format!(
+                "a Redis Cluster node advertises the invalid address `{address}`; check \
+                 `cluster-preferred-endpoint-type` and `cluster-announce-*` on the nodes"
+            );
+            return Err(BackendError::transient(Away::No, reason));
+        };
         let seed = self.seeds.first().ok_or_else(no_node)?;
         let endpoint = seed.with_address(host, port, NamedBy::Cluster);
         let locator = NodeLocator {
@@ -448,6 +442,13 @@ fn with_host(address: String, asked: &str) -> String {
         Some(("", port)) => format!("{}:{port}", host_of(asked)),
         _ => address,
     }
+}
+
+/// Returns `None` if the host is only a placeholder.
+fn host_and_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    let port = port.parse().ok()?;
+    (!is_unnamed(host.as_bytes())).then_some((host, port))
 }
 
 fn host_of(address: &str) -> &str {
