@@ -184,42 +184,30 @@ mod linked {
     mod by_name {
         use super::CryptoProvider;
 
-        #[allow(unused_imports, deprecated, reason = "depends on the features of rustls")]
+        #[allow(
+            unused_imports,
+            deprecated,
+            clippy::useless_conversion,
+            reason = "depends on the features of rustls"
+        )]
         pub(in super::super) fn provider() -> Option<CryptoProvider> {
             use tokio_rustls::rustls::crypto::*;
-            Found::provider(aws_lc_rs::default_provider()).or_else(|| Found::provider(ring::default_provider()))
-        }
-
-        trait Found {
-            fn provider(self) -> Option<CryptoProvider>;
-        }
-
-        impl Found for CryptoProvider {
-            fn provider(self) -> Option<CryptoProvider> {
-                Some(self)
-            }
+            // `from` takes both a provider of rustls and the `None` of a stub.
+            let preferred = Option::<CryptoProvider>::from(aws_lc_rs::default_provider());
+            preferred.or_else(|| Option::from(ring::default_provider()))
         }
 
         #[allow(dead_code, reason = "depends on the features of rustls")]
-        struct Missing;
-
-        impl Found for Missing {
-            fn provider(self) -> Option<CryptoProvider> {
+        mod aws_lc_rs {
+            pub(super) fn default_provider() -> Option<super::CryptoProvider> {
                 None
             }
         }
 
         #[allow(dead_code, reason = "depends on the features of rustls")]
-        mod aws_lc_rs {
-            pub(super) fn default_provider() -> super::Missing {
-                super::Missing
-            }
-        }
-
-        #[allow(dead_code, reason = "depends on the features of rustls")]
         mod ring {
-            pub(super) fn default_provider() -> super::Missing {
-                super::Missing
+            pub(super) fn default_provider() -> Option<super::CryptoProvider> {
+                None
             }
         }
     }
