@@ -18,7 +18,7 @@ use tokio_postgres::{Client, Config, Connection};
 use super::error::{WrongPart, classify, depends_on_tls, lacks_password, wrong_part};
 use super::parameters::{Parameters, Source, user_file};
 use super::password_file::PasswordFile;
-use super::ssl_mode::{Encryption, Handshake, SharedEncryption, TlsSettings};
+use super::ssl_mode::{Encryption, Handshake, TlsSettings};
 use super::statement_limit::{Limited, StatementLimit};
 use crate::backend::net::credentials::{Credentials, Login};
 use crate::backend::net::resolver::Resolver;
@@ -89,9 +89,9 @@ impl Endpoint {
             tls.check_socket()?;
         }
         let encryption = if servers.iter().all(|server| is_socket(server.address)) {
-            SharedEncryption::OFF
+            Encryption::OFF
         } else {
-            SharedEncryption::new(&tls, crypto_provider())?
+            Encryption::new(&tls, crypto_provider())?
         };
         if encryption.checks_host_name() && parameters.get("hostaddr").is_some() && parameters.get("host").is_none() {
             return Err(parameters.invalid("hostaddr", "is set without `host`, so the server's certificate cannot be verified; set `host` to the name in the certificate"));
@@ -395,7 +395,6 @@ fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
     })
 }
 
-/// As in libpq, 0 and negative numbers mean no limit.
 fn schema(parameters: &Parameters, settings: &BackendSettings) -> Result<SchemaName, LockError> {
     let invalid = |problem| parameters.invalid("lock_schema", problem);
     match (settings.schema.as_deref(), parameters.raw("lock_schema")) {
@@ -408,6 +407,7 @@ fn schema(parameters: &Parameters, settings: &BackendSettings) -> Result<SchemaN
     }
 }
 
+/// As in libpq, 0 and negative numbers mean no limit.
 fn connect_timeout(parameters: &Parameters) -> Result<Option<Duration>, LockError> {
     Ok(parameters.number("connect_timeout")?.map(|seconds| match seconds {
         0 => NO_TIMEOUT,

@@ -42,7 +42,7 @@ const MODES: &[(&str, Mode)] = &[
     ("disable", Mode::Disable),
 ];
 
-/// The validated TLS parameters. Certificate files are read later, in [`SharedEncryption::new`],
+/// The validated TLS parameters. Certificate files are read later, in [`Encryption::new`],
 /// which is skipped if the URL has only Unix sockets.
 pub(super) struct TlsSettings<'a> {
     parameters: &'a Parameters,
@@ -109,21 +109,25 @@ impl<'a> TlsSettings<'a> {
     }
 }
 
-/// The TLS configuration that all TCP hosts of a URL share.
+/// The TLS configuration of a host. All TCP hosts of a URL share one `config`.
 #[derive(Clone)]
-pub(super) struct SharedEncryption {
+pub(super) struct Encryption {
     mode: Mode,
     /// `None` if `mode` is `Disable`.
     config: Option<Arc<Reloading<SharedConfig>>>,
     /// The parameter `sslsni`.
     sends_host_name: bool,
+    /// The name in the server's certificate. Empty until [`for_host`](Self::for_host) sets it.
+    host: String,
 }
 
-impl SharedEncryption {
+impl Encryption {
+    /// No TLS. As in libpq, Unix sockets always use this, whatever `sslmode` says.
     pub(super) const OFF: Self = Self {
         mode: Mode::Disable,
         config: None,
         sends_host_name: false,
+        host: String::new(),
     };
 
     pub(super) fn new(settings: &TlsSettings<'_>, provider: Option<Arc<CryptoProvider>>) -> Result<Self, LockError> {
@@ -181,6 +185,7 @@ impl SharedEncryption {
             mode,
             config: Some(config),
             sends_host_name: parameters.get("sslsni").is_none_or(|value| value.starts_with('1')),
+            host: String::new(),
         })
     }
 
@@ -188,32 +193,17 @@ impl SharedEncryption {
         self.mode == Mode::VerifyFull
     }
 
-    pub(super) fn for_host(&self, host: &str) -> Encryption {
-        Encryption {
-            shared: self.clone(),
+    pub(super) fn for_host(&self, host: &str) -> Self {
+        Self {
             host: host.to_owned(),
+            ..self.clone()
         }
     }
-}
-
-#[derive(Clone)]
-pub(super) struct Encryption {
-    shared: SharedEncryption,
-    /// The name in the server's certificate.
-    host: String,
-}
-
-impl Encryption {
-    /// No TLS. As in libpq, Unix sockets always use this, whatever `sslmode` says.
-    pub(super) const OFF: Self = Self {
-        shared: SharedEncryption::OFF,
-        host: String::new(),
-    };
 
     /// Returns the TLS mode for the first login attempt, and the mode to fall back to, if any, when
     /// that attempt is rejected.
     pub(super) fn attempts(&self) -> (SslMode, Option<SslMode>) {
-        match self.shared.mode {
+        match self.mode {
             Mode::Disable => (SslMode::Disable, None),
             Mode::Allow => (SslMode::Disable, Some(SslMode::Require)),
             Mode::Prefer => (SslMode::Prefer, Some(SslMode::Disable)),
@@ -226,11 +216,11 @@ impl Encryption {
         &self,
         stream: Box<dyn Stream>,
     ) -> impl Future<Output = io::Result<impl TlsStream + Send + Unpin + use<>>> + Send + use<> {
-        let Self { shared, host } = self.clone();
+        let encryption = self.clone();
         async move {
-            let current = shared.config.ok_or(io::ErrorKind::Unsupported)?.current().await;
-            let (mut config, name) = current.for_host(&host);
-            config.enable_sni &= shared.sends_host_name;
+            let current = encryption.config.ok_or(io::ErrorKind::Unsupported)?.current().await;
+            let (mut config, name) = current.for_host(&encryption.host);
+            config.enable_sni &= encryption.sends_host_name;
             let mut client = MakeRustlsConnect::new(config);
             let Ok(connector) = MakeTlsConnect::<Box<dyn Stream>>::make_tls_connect(&mut client, name);
             connector.connect(stream).await
@@ -417,9 +407,9 @@ fn default_file(name: &str) -> Option<PathBuf> {
 mod tests {
     use super::*;
 
-    fn without_provider(query: &str, builder: Option<&Tls>) -> Result<SharedEncryption, LockError> {
+    fn without_provider(query: &str, builder: Option<&Tls>) -> Result<Encryption, LockError> {
         let parameters = Parameters::read(&format!("postgres://h?{query}"))?;
-        SharedEncryption::new(&TlsSettings::new(&parameters, builder)?, None)
+        Encryption::new(&TlsSettings::new(&parameters, builder)?, None)
     }
 
     #[test]
