@@ -3,14 +3,16 @@
 
 use std::error::Error as _;
 use std::io;
+use std::time::Duration;
 
+use tokio::time::timeout;
 use tokio_postgres::Error;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 use tokio_rustls::rustls::{self, CertificateError};
 
 use crate::backend::BackendErrorKind::{Permanent, Transient};
 use crate::backend::net::tls;
-use crate::backend::{Applied, Away, BackendError, BackendErrorKind, Cause};
+use crate::backend::{Applied, Away, BackendError, BackendErrorKind, BackendResult, Cause};
 
 /// A part of every message about a missing permission in our schema.
 pub(super) const GRANT_ADVICE: &str =
@@ -342,7 +344,7 @@ pub(crate) fn wrong_part(failure: &BackendError) -> Option<WrongPart> {
     let error = client_error(failure)?;
     match error.as_db_error() {
         Some(refusal) => Refusal::from(refusal).wrong_part(),
-        None if error.source()?.to_string() == "password missing" => Some(WrongPart::UserAndPassword),
+        None if lacks_password(error) => Some(WrongPart::UserAndPassword),
         None => None,
     }
 }
@@ -375,6 +377,11 @@ pub(super) fn no_reply(applied: Applied) -> BackendError {
     let reason = "PostgreSQL did not reply in time; check for a network problem, a hung or overloaded server, or a \
                   stalled synchronous standby";
     BackendError::new(Transient, Away::Silent, applied, reason)
+}
+
+/// Awaits a login or a query that changes no lock or job, for at most `limit`.
+pub(super) async fn in_time<T>(limit: Duration, query: impl Future<Output = BackendResult<T>>) -> BackendResult<T> {
+    timeout(limit, query).await.map_err(|_| no_reply(Applied::No))?
 }
 
 pub(crate) fn row_is_locked() -> BackendError {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::connection::{Connection, ConnectionHandle};
 use super::endpoint::Endpoint;
-use super::error::{is_server_full, no_reply, wrong_part};
+use super::error::{in_time, is_server_full, no_reply, wrong_part};
 use super::subscriptions::Subscriptions;
 use crate::backend::net::resolver::Resolver;
 use crate::backend::schema_name::SchemaName;
@@ -48,13 +48,6 @@ struct Primary {
     connections: Vec<ConnectionHandle>,
     /// The listener's connection, if that was made with another URL. It takes no requests.
     listener: Option<ConnectionHandle>,
-}
-
-impl Primary {
-    fn add(&mut self, connection: &Connection) {
-        self.connections.retain(|other| !other.closed.is_cancelled());
-        self.connections.push(connection.handle());
-    }
 }
 
 /// The index of an endpoint, and the result of the login there.
@@ -98,8 +91,7 @@ impl Hosts {
             let open = Connection::open(endpoint, login.as_ref(), topics);
             answers.push(async move {
                 endpoint.until_resolved().await;
-                let answer = timeout(limit, open).await;
-                (index, answer.unwrap_or_else(|_| Err(no_reply(Applied::No))))
+                (index, in_time(limit, open).await)
             });
         }
         let first = self.first_primary(&mut answers).await?;
@@ -140,7 +132,8 @@ impl Hosts {
                 former.closed.cancel();
             }
         }
-        primary.add(connection);
+        primary.connections.retain(|other| !other.closed.is_cancelled());
+        primary.connections.push(connection.handle());
         Ok(())
     }
 

@@ -5,13 +5,13 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::try_join;
+use futures_util::{FutureExt, TryFutureExt};
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, OPEN_TIMEOUT, PROBE_CHANNEL};
 use super::connector::Connector;
-use super::error::{classify, no_reply};
+use super::error::{classify, in_time, no_reply};
 use super::hosts::Hosts;
 use super::pool::{Kind, Pool};
 use super::requests::Request;
@@ -153,9 +153,8 @@ impl Listener {
         let connection = hosts.connect(&self.connector.topics, OPEN_TIMEOUT * 2).await?;
         self.connector.hosts.close_with_primary(&connection);
         execute(&connection, &format!("LISTEN {PROBE_CHANNEL}")).await?;
-        in_time(sender.send_probe_to(&connection))
-            .await
-            .inspect_err(|_| self.ping())?;
+        let probe = in_time(OPEN_TIMEOUT, sender.send_probe_to(&connection));
+        probe.await.inspect_err(|_| self.ping())?;
         let arrived = timeout(PROBE_TIMEOUT + connection.round_trip, connection.probed.cancelled()).await;
         Ok(arrived.is_ok().then_some(connection))
     }
@@ -169,7 +168,7 @@ impl Listener {
         while connection.closed.run_until_cancelled(self.until_ping()).await.is_some() {
             // A demoted primary may stay up, but sends no more notifications.
             let is_read_only = connection.select("SELECT current_setting('transaction_read_only')::bool");
-            if !matches!(in_time(is_read_only).await, Ok(false)) {
+            if !matches!(in_time(OPEN_TIMEOUT, is_read_only).await, Ok(false)) {
                 return;
             }
         }
@@ -209,11 +208,8 @@ impl Drop for Listening<'_> {
 }
 
 async fn execute(connection: &Connection, statement: &str) -> BackendResult<()> {
-    in_time(async { connection.client.batch_execute(statement).await.map_err(classify) }).await
-}
-
-async fn in_time<T>(query: impl Future<Output = BackendResult<T>>) -> BackendResult<T> {
-    timeout(OPEN_TIMEOUT, query).await.map_err(|_| no_reply(Applied::No))?
+    let query = connection.client.batch_execute(statement).map_err(classify);
+    in_time(OPEN_TIMEOUT, query).await
 }
 
 fn reconnect_backoff() -> JitteredBackoff {

@@ -21,15 +21,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::purpose::Purpose;
 use super::rules;
 use super::session::{MIN_STATEMENT_TIMEOUT, Session};
 use crate::backend::postgres::client::connection::Connection;
 use crate::backend::postgres::client::connector::Connector;
-use crate::backend::postgres::client::error::no_reply;
-use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture};
+use crate::backend::postgres::client::error::in_time;
+use crate::backend::{BackendError, BackendFuture, BackendResult, BoxFuture};
 use crate::background::backoff::JitteredBackoff;
 use crate::health::latency::{MAX_STALL_TIMEOUT, STALL_GRACE};
 
@@ -246,7 +246,7 @@ async fn ask(candidate: Candidate, delay: Duration, silent: Option<&SilentSessio
     match silent {
         Some(silent) => until_replaceable(silent, &candidate.connection).await?,
         None => {
-            in_time(candidate.connection.select("SELECT true")).await?;
+            in_time::<bool>(MIN_STATEMENT_TIMEOUT, candidate.connection.select("SELECT true")).await?;
         }
     }
     Ok(candidate.lender)
@@ -258,7 +258,7 @@ async fn until_replaceable(silent: &SilentSession, witness: &Connection) -> Back
     // It takes two checks, because a busy server may start the statement just after the first.
     let mut was_idle = false;
     loop {
-        let is_slow = in_time(witness.is_server_slow(&silent.connection)).await?;
+        let is_slow = in_time(MIN_STATEMENT_TIMEOUT, witness.is_server_slow(&silent.connection)).await?;
         let left = silent.deadline.saturating_duration_since(Instant::now());
         let pause = if is_slow {
             left.clamp(STALL_GRACE, MAX_STALL_TIMEOUT)
@@ -271,10 +271,4 @@ async fn until_replaceable(silent: &SilentSession, witness: &Connection) -> Back
         }
         was_idle = !is_slow;
     }
-}
-
-async fn in_time(query: impl Future<Output = BackendResult<bool>>) -> BackendResult<bool> {
-    timeout(MIN_STATEMENT_TIMEOUT, query)
-        .await
-        .map_err(|_| no_reply(Applied::No))?
 }
