@@ -109,12 +109,9 @@ impl Pool {
         request: Encoded,
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<T>> + use<T> {
-        reply(self.send(kind, request, timeout))
+        let pending = self.send(kind, request, timeout);
+        async move { pending?.wait().await }
     }
-}
-
-async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> BackendResult<T> {
-    pending?.wait().await
 }
 
 impl PendingReply {

@@ -38,7 +38,7 @@ pub(super) struct Session {
     /// Oldest first, like `replies`.
     running: VecDeque<Statement>,
     replies: FuturesOrdered<BackendFuture<'static, Vec<Value>>>,
-    phase: Phase,
+    has_begun_closing: bool,
     /// Resolves with [`Connection::closed`].
     closed: BoxFuture<'static, ()>,
     /// The task that cancels statements whose requests have timed out.
@@ -55,11 +55,6 @@ pub(super) struct Session {
     pacer: Pacer,
     /// True if the last statement other than a read has failed, probably because of a lock.
     is_blocked: bool,
-}
-
-enum Phase {
-    Open,
-    Closing,
 }
 
 pub(super) struct Statement {
@@ -100,7 +95,7 @@ impl Session {
             connection: Arc::new(connection),
             running: VecDeque::new(),
             replies: FuturesOrdered::new(),
-            phase: Phase::Open,
+            has_begun_closing: false,
             closed,
             cancelling: None,
             last_reply: Instant::now(),
@@ -135,7 +130,7 @@ impl Session {
     }
 
     pub(super) fn is_closing(&self) -> bool {
-        matches!(self.phase, Phase::Closing) || self.connection.client.is_closed()
+        self.has_begun_closing || self.connection.client.is_closed()
     }
 
     pub(super) fn is_blocked(&self) -> bool {
@@ -240,10 +235,7 @@ impl Session {
         let Some(kind) = requests.first().map(|first| first.kind) else {
             return;
         };
-        debug_assert!(
-            matches!(self.phase, Phase::Open),
-            "a closing session takes no statement"
-        );
+        debug_assert!(!self.has_begun_closing, "a closing session takes no statement");
         debug_assert!(
             requests.iter().all(|queued| queued.kind == kind),
             "a batch has requests of one kind"
@@ -338,8 +330,8 @@ impl Session {
 
     /// Takes no more statements.
     pub(super) fn begin_closing(&mut self) {
-        debug_assert!(matches!(self.phase, Phase::Open), "a session begins to close once");
-        self.phase = Phase::Closing;
+        debug_assert!(!self.has_begun_closing, "a session begins to close once");
+        self.has_begun_closing = true;
     }
 
     pub(super) fn close(mut self) {
