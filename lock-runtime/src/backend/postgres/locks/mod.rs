@@ -224,6 +224,11 @@ impl PostgresBackend {
             .await
         })
     }
+
+    /// Deletes the cached result or the record of this `kind`. Returns true if there was one.
+    fn delete_value(&self, name: &str, kind: &str, timeout: Duration) -> BackendFuture<'static, bool> {
+        self.send_with_retries(Request::Forget { kind, names: [name] }, timeout)
+    }
 }
 
 impl Server for PostgresBackend {
@@ -407,11 +412,7 @@ impl Admin for PostgresBackend {
 
 impl ResultBackend for PostgresBackend {
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        let request = Request::Forget {
-            kind: "result",
-            names: [name],
-        };
-        self.send_with_retries(request, timeout)
+        self.delete_value(name, "result", timeout)
     }
 
     fn store<'a>(&'a self, request: backend::StoreResult<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
@@ -472,15 +473,11 @@ impl RecordBackend for PostgresBackend {
             retention_ms: record.retention_ms,
             ends_run: record.is_announced,
         };
-        Box::pin(self.send(request, timeout))
+        self.send(request, timeout)
     }
 
     fn delete<'a>(&'a self, name: &'a str, kind: RecordKind, timeout: Duration) -> BackendFuture<'a, bool> {
-        let request = Request::Forget {
-            kind: kind.name(),
-            names: [name],
-        };
-        self.send_with_retries(request, timeout)
+        self.delete_value(name, kind.name(), timeout)
     }
 }
 
