@@ -34,7 +34,7 @@ use super::{
     Claim, ForceRelease, HeldLock, REPLY_TIMEOUT, Released, Renewals, Renewed, StoredLock, SubscribeTo, Subscription,
     deadline, retry_transient,
 };
-use crate::background::runtime::RuntimeRef;
+use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::holder::token_of;
 use crate::store::{LockRecord, Ownership, Page};
@@ -78,6 +78,10 @@ impl LockStoreBackend {
         })))
     }
 
+    fn deadline(&self, timeout: Duration) -> BackendResult<Deadline> {
+        deadline(&self.0.client.runtime, timeout)
+    }
+
     async fn renew_one(&self, claim: &Claim, ttl: Duration, timeout: Duration) -> BackendResult<Renewed> {
         let name = claim.name().to_owned();
         let token = claim.value.text();
@@ -90,24 +94,17 @@ impl LockStoreBackend {
     }
 
     async fn record(&self, name: &str, timeout: Duration) -> BackendResult<Option<LockRecord>> {
-        let deadline = deadline(&self.0.client.runtime, timeout)?;
-        retry_transient(&deadline, || {
-            let name = name.to_owned();
-            let inspect = async move |store: Arc<dyn DynStore>| store.inspect(&name).await;
-            self.0.client.send(deadline.left(), inspect)
-        })
-        .await
+        let name = name.to_owned();
+        let inspect = async move |store: Arc<dyn DynStore>| store.inspect(&name).await;
+        let deadline = self.deadline(timeout)?;
+        retry_transient(&deadline, || self.0.client.send(deadline.left(), inspect.clone())).await
     }
 
     async fn page(&self, prefix: &str, cursor: Option<String>) -> BackendResult<Page> {
-        let deadline = deadline(&self.0.client.runtime, REPLY_TIMEOUT)?;
-        retry_transient(&deadline, || {
-            let prefix = prefix.to_owned();
-            let cursor = cursor.clone();
-            let list = async move |store: Arc<dyn DynStore>| store.list(&prefix, cursor.as_deref()).await;
-            self.0.client.send(deadline.left(), list)
-        })
-        .await
+        let prefix = prefix.to_owned();
+        let list = async move |store: Arc<dyn DynStore>| store.list(&prefix, cursor.as_deref()).await;
+        let deadline = self.deadline(REPLY_TIMEOUT)?;
+        retry_transient(&deadline, || self.0.client.send(deadline.left(), list.clone())).await
     }
 }
 
@@ -190,7 +187,7 @@ impl Admin for LockStoreBackend {
     fn force_release<'a>(&'a self, request: ForceRelease<'a>, timeout: Duration) -> BackendFuture<'a, bool> {
         let ForceRelease { name, only, .. } = request;
         Box::pin(async move {
-            let deadline = deadline(&self.0.client.runtime, timeout)?;
+            let deadline = self.deadline(timeout)?;
             let record = self.record(name, timeout).await?;
             let Some(record) = record.filter(|record| only.is_none_or(|only| only == token_of(&record.token))) else {
                 return Ok(false);

@@ -14,16 +14,12 @@ use super::client::{DynStore, value_key};
 use crate::backend::{Backend, Release, ResultBackend, StoreResult, retry_transient};
 use crate::backend::{
     BackendErrorKind, BackendFuture, BackendResult, NewRecord, Record, RecordBackend, RecordKind, TimedRecord,
-    TimedRecords, deadline,
+    TimedRecords,
 };
 use crate::background::runtime::Deadline;
 use crate::duration::millis;
 
 impl LockStoreBackend {
-    fn deadline(&self, timeout: Duration) -> BackendResult<Deadline> {
-        deadline(&self.0.client.runtime, timeout)
-    }
-
     async fn get(&self, key: Arc<str>, deadline: &Deadline) -> BackendResult<Option<String>> {
         let get = async move |store: Arc<dyn DynStore>| store.get(&key).await;
         self.0.client.send(deadline.left(), get).await

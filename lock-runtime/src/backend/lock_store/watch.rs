@@ -58,10 +58,6 @@ struct KeySubscription {
 }
 
 impl Subscription for KeySubscription {
-    fn ready(&mut self) -> BoxFuture<'_, ()> {
-        self.releases.ready()
-    }
-
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
         self.releases.notified()
     }
