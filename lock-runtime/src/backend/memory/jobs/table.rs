@@ -71,6 +71,7 @@ pub(super) struct Parked {
     pub(super) worker: String,
 }
 
+#[derive(Default)]
 pub(super) struct StoredJob {
     pub(super) group: String,
     pub(super) sequence: u64,
@@ -104,7 +105,9 @@ impl StoredJob {
     }
 }
 
+#[derive(Default)]
 pub(super) enum JobPhase {
+    #[default]
     Scheduled,
     /// `head` is the time from which the job can be leased, or `None` while an earlier job with the
     /// same lock key is unfinished.
@@ -180,23 +183,13 @@ impl JobTable {
         };
         let job = StoredJob {
             group: new.group.clone(),
-            sequence: 0,
             payload: new.payload.clone(),
             digest: new.digest.clone(),
             stored: now,
-            first_due: due,
             due,
             delay: new.delay,
             max_attempts: new.max_attempts,
-            attempts_made: 0,
-            stalls: 0,
-            started: None,
-            expired: None,
-            missed_slots: 0,
-            parked: None,
-            phase: JobPhase::Waiting { head: None },
-            cause: None,
-            error: None,
+            ..StoredJob::default()
         };
         if due > now {
             self.schedule(new.id, job);
@@ -349,7 +342,6 @@ impl JobTable {
         self.forget_queue.push_back((until, id));
     }
 
-    #[cfg(feature = "__admin")]
     pub(super) fn is_dead(&self, id: Uuid) -> bool {
         matches!(self.phase(id), Some(JobPhase::Dead { .. }))
     }
