@@ -108,6 +108,10 @@ impl State {
 }
 
 impl OfKey {
+    fn kept_token(&self) -> Option<Uuid> {
+        self.kept.as_ref().map(|kept| kept.claim.value.token)
+    }
+
     fn position(&self, token: Uuid) -> Option<usize> {
         self.entries.iter().position(|entry| entry.token == token)
     }
@@ -201,9 +205,7 @@ impl Entries {
         };
         for of_key in keys.all().iter().filter_map(|key| state.by_key.get(&hash_of(key))) {
             earlier.tokens.extend(of_key.entries.iter().map(|entry| entry.token));
-            earlier
-                .tokens
-                .extend(of_key.kept.as_ref().map(|kept| kept.claim.value.token));
+            earlier.tokens.extend(of_key.kept_token());
         }
         earlier
     }
@@ -225,9 +227,7 @@ impl Entries {
         let refusing: Vec<_> = holders.iter().map(of_holder).collect();
         let unused_before = earlier.unused_count.take();
         for of_key in refusing.iter().filter_map(|(of_key, _)| *of_key) {
-            earlier
-                .tokens
-                .extend(of_key.kept.as_ref().map(|kept| kept.claim.value.token));
+            earlier.tokens.extend(of_key.kept_token());
             if unused_before.is_some() {
                 let unused = of_key.entries.iter().filter(|entry| entry.is_unused);
                 earlier.tokens.extend(unused.map(|entry| entry.token));
@@ -297,7 +297,7 @@ fn doubt_of(token: Uuid, of_key: Option<&OfKey>, named: Option<Uuid>, now: BootI
     let Some(of_key) = of_key else {
         return Some(Doubt::Ended);
     };
-    if of_key.kept.as_ref().is_some_and(|kept| kept.claim.value.token == token) {
+    if of_key.kept_token() == Some(token) {
         return Some(Doubt::Unconfirmed);
     }
     match of_key.position(token) {
