@@ -66,36 +66,29 @@ impl StoreError {
     /// **Bodies with `on_unavailable = "run"` then run without their locks.** If in doubt, use
     /// [`retryable`](Self::retryable).
     pub fn new(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self {
-            kind: Kind::Outage,
-            inner: error.into(),
-        }
+        Self::of_kind(Kind::Outage, error.into())
     }
 
     /// Like [`new`](Self::new), for a failure that is no outage, such as a deadlock, an untrusted
     /// certificate or an unknown error code. No body runs without its lock because of it.
     pub fn retryable(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self {
-            kind: Kind::Retryable,
-            inner: error.into(),
-        }
+        Self::of_kind(Kind::Retryable, error.into())
     }
 
     /// Wraps an error after which **nothing has changed** in the store, and which only an operator
     /// can fix, such as a missing permission. The call fails at once, without retries.
     pub fn permanent(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self {
-            kind: Kind::Permanent,
-            inner: error.into(),
-        }
+        Self::of_kind(Kind::Permanent, error.into())
     }
 
     /// The result of an optional method that the store does not implement.
     pub(crate) fn unsupported(method: OptionalMethod) -> Self {
-        Self {
-            kind: Kind::Unsupported(method),
-            inner: "the store does not implement this method".into(),
-        }
+        let reason = "the store does not implement this method";
+        Self::of_kind(Kind::Unsupported(method), reason.into())
+    }
+
+    fn of_kind(kind: Kind, inner: Box<dyn Error + Send + Sync>) -> Self {
+        Self { kind, inner }
     }
 
     /// Returns true if a retry cannot succeed.
