@@ -95,10 +95,7 @@ pub(super) async fn renew_can_lengthen_the_ttl(subject: &Subject<impl LockStore>
 /// Checks that `token` still holds its lock after a second lock with `ttl` has expired.
 async fn ensure_outlasts(subject: &Subject<impl LockStore>, token: &str, ttl: Duration, method: &str) -> Verdict {
     let Subject { first, second, key, .. } = subject;
-    let timer = format!("{key}-timer");
-    first.acquire(&timer, ttl).await?;
-    let (next, _) = subject.take_over(&timer, ttl).await?;
-    second.release_held(&timer, &next).await?;
+    subject.let_expire(&format!("{key}-timer"), ttl).await?;
     sleep(SHORT_TTL).await;
     let message = format!(
         "{method} set a ttl of {LONG_TTL:?}, but the lock expired as if the ttl were {ttl:?}; the store must \
@@ -113,9 +110,7 @@ pub(super) async fn renew_does_not_take_an_expired_lock(subject: &Subject<impl L
     // `timer` is acquired after `key`, so once `timer` expires, `key` has expired too.
     let timer = format!("{key}-timer");
     first.acquire(key, SHORT_TTL).await?;
-    first.acquire(&timer, SHORT_TTL).await?;
-    let (token, _) = subject.take_over(&timer, SHORT_TTL).await?;
-    second.release_held(&timer, &token).await?;
+    subject.let_expire(&timer, SHORT_TTL).await?;
     let reply = second.renew(key, &new_token(), LONG_TTL).await?;
     let message = "`renew` returned `Held` for a token that never held the lock";
     ensure(reply != Ownership::Held, message)

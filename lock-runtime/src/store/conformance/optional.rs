@@ -7,9 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::subject::{
-    LONG_TTL, MAX_LATENESS, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, ensure_larger, request,
-};
+use super::subject::{LONG_TTL, MAX_LATENESS, SHORT_TTL, Subject, Verdict, ensure, ensure_larger, request};
 use crate::store::{LockRecord, LockStore, Page, StoreError};
 
 /// How long `released` must stay pending while the lock is held.
@@ -50,15 +48,9 @@ pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>
     ensure(inspect().await?.is_none(), "`inspect` found a holder after the release")?;
 
     first.acquire(key, SHORT_TTL).await?;
-    let limit = subject.latest_expiry(SHORT_TTL);
-    loop {
-        let is_last = Instant::now() > limit;
-        if inspect().await?.is_none() {
-            return Ok(());
-        }
-        ensure(!is_last, "`inspect` found a holder long after the lock had expired")?;
-        sleep(POLL_INTERVAL).await;
-    }
+    let is_free = || async { Ok(inspect().await?.is_none().then_some(())) };
+    let message = "`inspect` found a holder long after the lock had expired";
+    subject.until_expired(SHORT_TTL, message, is_free).await
 }
 
 pub(super) async fn released_waits_for_the_release(subject: &Subject<impl LockStore>) -> Verdict {
@@ -142,16 +134,12 @@ pub(super) async fn list_returns_the_held_locks_with_the_prefix(subject: &Subjec
     first.release_held(&released, &token).await?;
     let expiring = format!("{prefix}expiring");
     first.acquire(&expiring, SHORT_TTL).await?;
-    let limit = subject.latest_expiry(SHORT_TTL);
-    let listed = loop {
-        let is_last = Instant::now() > limit;
+    let without_expiring = || async {
         let listed = list(&*second.store, &prefix).await?.unwrap_or_default();
-        if listed.iter().all(|(key, _)| *key != expiring) {
-            break listed;
-        }
-        ensure(!is_last, "`list` returned a lock long after it had expired")?;
-        sleep(POLL_INTERVAL).await;
+        Ok(listed.iter().all(|(key, _)| *key != expiring).then_some(listed))
     };
+    let message = "`list` returned a lock long after it had expired";
+    let listed = subject.until_expired(SHORT_TTL, message, without_expiring).await?;
     let keys: Vec<_> = listed.iter().map(|(key, _)| key).collect();
     let (tokens, expected): (Vec<_>, Vec<_>) = held
         .iter()

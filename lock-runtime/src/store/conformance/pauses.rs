@@ -30,15 +30,12 @@ pub(super) async fn release_is_atomic(subject: &Subject<impl LockStore>) -> Verd
 }
 
 pub(super) async fn renew_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
-    let Subject { first, second, key, .. } = subject;
     // Test both the same and a shorter ttl, because a store may handle them differently.
     let mut held = overtake_with_next_holder(subject, Late::Renew(LONG_TTL)).await?;
     held.extend(overtake_with_next_holder(subject, Late::Renew(SHORT_TTL)).await?);
     // Wait for a short lock to expire. Any lock that wrongly got the short ttl has then expired
     // too.
-    first.acquire(key, SHORT_TTL).await?;
-    let (token, _) = subject.take_over(key, SHORT_TTL).await?;
-    second.release_held(key, &token).await?;
+    subject.let_expire(&subject.key, SHORT_TTL).await?;
     ensure_held(subject, held).await
 }
 

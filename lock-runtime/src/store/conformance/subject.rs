@@ -92,13 +92,31 @@ impl<S: LockStore> Subject<S> {
     /// Like `take_over`. If the lock does not expire, the violation ends with `hint`.
     pub(super) async fn take_over_with_hint(&self, key: &str, ttl: Duration, hint: &str) -> Verdict<(String, Fence)> {
         let token = new_token();
+        let acquire = || self.second.try_acquire(key, &token, LONG_TTL);
+        let fence = self.until_expired(ttl, &not_expired(ttl, hint), acquire).await?;
+        Ok((token, fence))
+    }
+
+    /// Acquires `key` for `ttl`, and waits until the store has expired that lock.
+    pub(super) async fn let_expire(&self, key: &str, ttl: Duration) -> Verdict {
+        self.first.acquire(key, ttl).await?;
+        let (token, _) = self.take_over(key, ttl).await?;
+        self.second.release_held(key, &token).await
+    }
+
+    /// Waits for the expiry of what has just been written with `ttl`. `probe` returns `None` until
+    /// then. Fails with `message` if it still does so after the latest expiry.
+    pub(super) async fn until_expired<T, F>(&self, ttl: Duration, message: &str, probe: impl Fn() -> F) -> Verdict<T>
+    where
+        F: Future<Output = Verdict<Option<T>>>,
+    {
         let limit = self.latest_expiry(ttl);
         loop {
             let is_last = Instant::now() > limit;
-            if let Some(fence) = self.second.try_acquire(key, &token, LONG_TTL).await? {
-                return Ok((token, fence));
+            if let Some(found) = probe().await? {
+                return Ok(found);
             }
-            ensure(!is_last, &not_expired(ttl, hint))?;
+            ensure(!is_last, message)?;
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::optional::{if_supported, list};
-use super::subject::{CLOCK_TOLERANCE, Client, LONG_TTL, POLL_INTERVAL, RACERS, Subject, Verdict, ensure, request};
+use super::subject::{CLOCK_TOLERANCE, Client, LONG_TTL, RACERS, Subject, Verdict, ensure, request};
 use crate::store::LockStore;
 
 impl<S: LockStore> Client<S> {
@@ -149,15 +149,9 @@ pub(super) async fn a_value_expires_after_its_ttl(subject: &Subject<impl LockSto
     let ttl = Duration::from_millis(1_950);
     let sent = Instant::now();
     first.set(key, Some("long"), Some(("short", ttl))).await?;
-    let limit = subject.latest_expiry(ttl);
-    loop {
-        let is_last = Instant::now() > limit;
-        if second.get(key).await?.is_none() {
-            break;
-        }
-        ensure(!is_last, "`get` returned a value long after the ttl of its last write")?;
-        sleep(POLL_INTERVAL).await;
-    }
+    let is_gone = || async { Ok(second.get(key).await?.is_none().then_some(())) };
+    let message = "`get` returned a value long after the ttl of its last write";
+    subject.until_expired(ttl, message, is_gone).await?;
     ensure(
         sent.elapsed() + CLOCK_TOLERANCE >= ttl,
         "a value expired before its ttl; round the expiry up",
