@@ -9,7 +9,7 @@ use crate::backend::result_record::{CachedValue, PendingResult, ResultSpec, unre
 use crate::encoding::RenamedField;
 use crate::error::{LockError, Private, Reentry};
 use crate::key::{Key, Keys};
-use crate::options::{CallOptions, MAX_DURATION};
+use crate::options::{CallOptions, check_positive};
 use crate::release::handle::LeaseHandle;
 use crate::telemetry::redaction::unless_redacted;
 
@@ -73,11 +73,7 @@ impl LockManager {
             let reason = format!("the value cannot be serialized ({error}); pass one that can");
             return Err(LockError::invalid_option(Some(key), "fingerprint", reason));
         }
-        let result_ttl = spec.ttl;
-        if result_ttl.is_zero() || result_ttl > MAX_DURATION {
-            let reason = format!("must be greater than zero and at most 100 years, but is {result_ttl:?}");
-            return Err(LockError::invalid_option(Some(key), "once", reason));
-        }
+        check_positive("once", spec.ttl, Some(key))?;
         self.0.context.capabilities.results(key).map(drop)
     }
 }
