@@ -20,6 +20,7 @@ const MAX_JOB_INTERVAL: Duration = Duration::from_secs(15);
 const AFTER_MISSED_TURN: Duration = Duration::from_secs(60);
 
 /// What a waiter remembers of its refusals.
+#[derive(Default)]
 pub(super) struct Polls {
     /// See [`Wait::polls`].
     count: u32,
@@ -95,16 +96,6 @@ fn interval(wait: Wait) -> RangeInclusive<Duration> {
 }
 
 impl Polls {
-    pub(super) fn new() -> Self {
-        Self {
-            count: 0,
-            holder: String::new(),
-            holder_since: None,
-            missed_turns: 0,
-            last_missed_turn: None,
-        }
-    }
-
     /// Records that the server has dropped the waiter's position. It does that if the waiter does
     /// not react when the lock has room.
     pub(super) fn record_missed_turn(&mut self, now: BootInstant) {
@@ -249,7 +240,7 @@ mod tests {
 
     #[test]
     fn each_missed_turn_is_remembered_longer() {
-        let mut polls = Polls::new();
+        let mut polls = Polls::default();
         let mut now = BootInstant::from_nanos(0);
         for minutes in [1, 4, 16] {
             assert!(!polls.has_missed_turn(now));

@@ -202,7 +202,7 @@ impl<'a> AcquireCall<'a> {
             changed: Arc::default(),
             limits: TimeLimits::new(options, started),
             next_request: started,
-            polls: Polls::new(),
+            polls: Polls::default(),
             position: None,
             contended: ContendedKeys::default(),
             earlier: Earlier::default(),

@@ -320,7 +320,7 @@ async fn waiter_with_outage_timeout_sends_own_request_if_reply_is_overdue() {
 fn waiter_without_notifications_polls_fast_while_holder_changes() {
     fastrand::seed(7);
     let options = waiting(LONG).backoff(ms(10), ms(400));
-    let mut polls = Polls::new();
+    let mut polls = Polls::default();
     let options = resolved(&options);
     let now = crate::background::clock::Clock::Real.now();
     let timing = crate::acquire::grant::Timing {
