@@ -105,34 +105,27 @@ impl AcquireCall<'_> {
         if let Some(grant) = waiter.claim.take_hand_off() {
             return Some(Start::HandedOff(grant));
         }
-        let was_woken = waiter.is_woken;
         let contended_queue = queue.filter(|queue| !matches!(queue.last_reply, LastReply::None));
-        let Some(queue) = contended_queue else {
-            return Some(Start::Send(Outgoing {
-                claim: waiter.claim.begin_request(),
-                waited: Duration::ZERO,
-                was_woken,
-                queue: None,
-            }));
+        if contended_queue.is_some() {
+            waiter.claim.mark_contended();
+        }
+        let mut outgoing = Outgoing {
+            claim: waiter.claim.begin_request(),
+            waited: Duration::ZERO,
+            was_woken: waiter.is_woken,
+            queue: None,
         };
-        waiter.claim.mark_contended();
-        let claim = waiter.claim.begin_request();
-        let waited = waiter.waited(now);
-        let queue = if waiter.polls_for(queue) {
-            Some(PolledQueue {
-                key_index: waiter.queue_key().unwrap_or_default(),
-                calls: queue.positions.len() as u64,
-                all_are_patient: queues.all_are_patient(self.id),
-            })
-        } else {
-            None
-        };
-        Some(Start::Send(Outgoing {
-            claim,
-            waited,
-            was_woken,
-            queue,
-        }))
+        if let Some(queue) = contended_queue {
+            outgoing.waited = waiter.waited(now);
+            if waiter.polls_for(queue) {
+                outgoing.queue = Some(PolledQueue {
+                    key_index: waiter.queue_key().unwrap_or_default(),
+                    calls: queue.positions.len() as u64,
+                    all_are_patient: queues.all_are_patient(self.id),
+                });
+            }
+        }
+        Some(Start::Send(outgoing))
     }
 
     /// Builds the request for a position on the server.
