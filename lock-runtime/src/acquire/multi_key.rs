@@ -204,11 +204,41 @@ impl Attempt<'_> {
         Ok(refusal)
     }
 
+    /// Requests `steps`, and adds their replies to `replies`. If a reply is overdue, releases the
+    /// granted steps and marks them as failed. That way, a hung server does not block keys on other
+    /// servers.
     async fn request_round(&self, steps: &[Claim], replies: &mut Vec<StepReply>, started: BootInstant) {
-        let round = steps
-            .iter()
-            .map(|step| async { (step.clone(), self.send(step, Intent::Lock).await) });
-        collect_round(self.leases, round.collect(), replies, self.request.ttl, started).await;
+        let background = &self.leases.background;
+        let mut round = FuturesUnordered::new();
+        for step in steps {
+            round.push(async move { (step.clone(), self.send(step, Intent::Lock).await) });
+        }
+        let mut limit = None;
+        loop {
+            if limit.is_none() && replies.iter().any(is_granted) {
+                let now = background.clock.now();
+                limit = Some(now.plus(MAX_PARTIAL_HOLD.max(now.since(started) * 2)));
+            }
+            let next = match limit {
+                Some(limit) => background.timeout_at(limit, round.next()).await,
+                None => Ok(round.next().await),
+            };
+            match next {
+                Ok(Some(reply)) => replies.push(reply),
+                Ok(None) => return,
+                Err(_) => break,
+            }
+        }
+        let given_up: Vec<_> = replies.extract_if(.., |reply| is_granted(reply)).collect();
+        for (step, _) in &given_up {
+            roll_back(self.leases, step, self.request.ttl);
+        }
+        replies.extend(round.collect::<Vec<_>>().await);
+        let reason = "the call locks several keys, and the server for one of them replied too slowly; check the load \
+                      on the servers";
+        for (step, _) in given_up {
+            replies.push((step, Err(BackendError::transient(Away::No, reason))));
+        }
     }
 
     async fn send(&self, step: &Claim, intent: Intent) -> BackendResult<Acquired> {
@@ -230,9 +260,7 @@ impl Attempt<'_> {
     async fn keep_or_release(&self, replies: Vec<StepReply>, taken: &mut Taken<'_>) -> BackendResult<Acquired> {
         let grants: Vec<_> = replies.iter().filter_map(grant_of).collect();
         let outcome = match merge_refusals(self.claim, replies) {
-            Ok(refusal) if refusal.holders.is_empty() => {
-                common_grant(self.leases, &grants, self.request.ttl, &self.deadline).await
-            }
+            Ok(refusal) if refusal.holders.is_empty() => self.common_grant(&grants).await,
             Ok(refusal) => {
                 // The steps that were refused keep their positions.
                 taken
@@ -248,6 +276,21 @@ impl Attempt<'_> {
             taken.release(&self.deadline).await;
         }
         outcome
+    }
+
+    /// Gives all steps the largest of their fencing tokens.
+    async fn common_grant(&self, grants: &[StepGrant]) -> BackendResult<Acquired> {
+        let fence = grants.iter().map(|grant| grant.fence).max().unwrap_or(Fence::from(0));
+        let behind = grants.iter().filter(|grant| grant.fence < fence);
+        let backend = &self.leases.context.backend;
+        let raised: Vec<_> = behind
+            .map(|grant| backend.raise_fence(&grant.step, fence, self.request.ttl, self.deadline.left()))
+            .collect();
+        join_all(raised).await.into_iter().collect::<BackendResult<()>>()?;
+        Ok(Acquired::Granted {
+            fences: Fences::one(fence),
+            free_permits: grants.iter().map(|grant| grant.free_permits).min().unwrap_or(0),
+        })
     }
 
     fn is_contended(&self, step: &Claim) -> bool {
@@ -277,45 +320,6 @@ fn within_step(waits_for: WaitsFor, claim: &Claim, step: &Claim) -> WaitsFor {
     index.map_or(WaitsFor::Nothing, WaitsFor::Key)
 }
 
-/// Adds the replies of a round to `replies`. If a reply is overdue, releases the granted steps and
-/// marks them as failed. That way, a hung server does not block keys on other servers.
-async fn collect_round(
-    leases: &Arc<ActiveLeases>,
-    mut round: FuturesUnordered<impl Future<Output = StepReply>>,
-    replies: &mut Vec<StepReply>,
-    ttl: Duration,
-    started: BootInstant,
-) {
-    let mut limit = None;
-    loop {
-        if limit.is_none() && replies.iter().any(is_granted) {
-            let now = leases.background.clock.now();
-            limit = Some(now.plus(MAX_PARTIAL_HOLD.max(now.since(started) * 2)));
-        }
-        let next = match limit {
-            Some(limit) => leases.background.timeout_at(limit, round.next()).await,
-            None => Ok(round.next().await),
-        };
-        match next {
-            Ok(Some(reply)) => replies.push(reply),
-            Ok(None) => return,
-            Err(_) => break,
-        }
-    }
-    let given_up: Vec<_> = replies.extract_if(.., |reply| is_granted(reply)).collect();
-    for (step, _) in &given_up {
-        roll_back(leases, step, ttl);
-    }
-    replies.extend(round.collect::<Vec<_>>().await);
-    let reason = "the call locks several keys, and the server for one of them replied too slowly; check the load on \
-                  the servers";
-    replies.extend(
-        given_up
-            .into_iter()
-            .map(|(step, _)| (step, Err(BackendError::transient(Away::No, reason)))),
-    );
-}
-
 fn is_granted((_, reply): &StepReply) -> bool {
     matches!(reply, Ok(Acquired::Granted { .. }))
 }
@@ -329,26 +333,6 @@ fn grant_of((step, reply): &StepReply) -> Option<StepGrant> {
         }),
         _ => None,
     }
-}
-
-/// Gives all steps the largest of their fencing tokens.
-async fn common_grant(
-    leases: &Arc<ActiveLeases>,
-    grants: &[StepGrant],
-    ttl: Duration,
-    deadline: &Deadline,
-) -> BackendResult<Acquired> {
-    let fence = grants.iter().map(|grant| grant.fence).max().unwrap_or(Fence::from(0));
-    let behind = grants.iter().filter(|grant| grant.fence < fence);
-    let backend = &leases.context.backend;
-    let raised: Vec<_> = behind
-        .map(|grant| backend.raise_fence(&grant.step, fence, ttl, deadline.left()))
-        .collect();
-    join_all(raised).await.into_iter().collect::<BackendResult<()>>()?;
-    Ok(Acquired::Granted {
-        fences: Fences::one(fence),
-        free_permits: grants.iter().map(|grant| grant.free_permits).min().unwrap_or(0),
-    })
 }
 
 /// Merges the refusals of all steps into one. If a step has failed, returns its error instead,
