@@ -177,10 +177,8 @@ impl Acquirer {
     /// If a request has timed out, but this process did not run for a good part of its time,
     /// returns for how long.
     pub(super) fn interruption(&self, reply: &BackendResult<Acquired>, timing: Timing) -> Option<Duration> {
-        let has_timed_out = reply
-            .as_ref()
-            .is_err_and(|error| matches!(error.away, Away::Silent | Away::Slow));
-        if !has_timed_out {
+        let error = reply.as_ref().err()?;
+        if !matches!(error.away, Away::Silent | Away::Slow) {
             return None;
         }
         let stalled = self.stalls.total(timing.sent, timing.replied);
