@@ -68,14 +68,13 @@ impl ManagerContext {
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
         let log = &self.outage_log;
         log.has_failures.store(true, Ordering::Relaxed);
-        let (since, was_logged) = {
-            let mut state = log.state.lock();
-            let since = *state.since.get_or_insert(now);
-            if !state.throttle.is_due(now) {
-                return;
-            }
-            (since, std::mem::replace(&mut state.is_logged, true))
-        };
+        let mut state = log.state.lock();
+        let since = *state.since.get_or_insert(now);
+        if !state.throttle.is_due(now) {
+            return;
+        }
+        let was_logged = std::mem::replace(&mut state.is_logged, true);
+        drop(state);
         let reason = shown_reason(reason, key, self.settings.redact_keys);
         let key = key.map(|key| display(shown(key, self.settings.redact_keys)));
         let held_leases = self.shutdown.held_leases();
@@ -103,24 +102,19 @@ impl ManagerContext {
         if !log.has_failures.load(Ordering::Relaxed) || !log.is_over() || !self.outages.is_up(now) {
             return;
         }
-        let since = {
-            let mut state = log.state.lock();
-            log.has_failures.store(false, Ordering::Relaxed);
-            state.throttle.limit_delay(now);
-            let Some(since) = state.since.take() else {
-                return;
-            };
-            if !state.is_logged {
-                return;
-            }
-            state.is_logged = false;
-            since
-        };
-        let lasted_ms = millis(now.since(since));
-        let held_leases = self.shutdown.held_leases();
-        // Log the recovery as a warning too, so that a log filter that shows the outage also shows
-        // its end.
-        telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend is available again"));
+        let mut state = log.state.lock();
+        log.has_failures.store(false, Ordering::Relaxed);
+        state.throttle.limit_delay(now);
+        let since = state.since.take();
+        let was_logged = std::mem::take(&mut state.is_logged);
+        drop(state);
+        if was_logged && let Some(since) = since {
+            let lasted_ms = millis(now.since(since));
+            let held_leases = self.shutdown.held_leases();
+            // Log the recovery as a warning too, so that a log filter that shows the outage also
+            // shows its end.
+            telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend is available again"));
+        }
     }
 }
 
