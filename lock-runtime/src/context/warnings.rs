@@ -18,6 +18,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_LOGGED_TIES: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "some are about jobs or results"))]
 pub(crate) enum Warning {
     LeaseLost,
     ReleasedLate,
@@ -25,26 +26,19 @@ pub(crate) enum Warning {
     RunFailed,
     TicksSkipped,
     SuccessNotRecorded,
-    #[cfg(feature = "once")]
     NotCached,
-    #[cfg(feature = "once")]
     OtherResultCached,
-    #[cfg(feature = "queue")]
     JobFailed,
-    #[cfg(feature = "queue")]
     JobNotStarted,
-    #[cfg(feature = "queue")]
     JobLeaseExpired,
-    #[cfg(feature = "queue")]
     JobNotSettled,
-    #[cfg(feature = "queue")]
     JobNotWithdrawn,
-    #[cfg(feature = "queue")]
     OtherJobKey,
 }
 
 /// A warning that is throttled for each function, so that a busy one hides no other.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "some are about jobs"))]
 pub(crate) enum FunctionWarning {
     Cancelled,
     Deadlock,
@@ -52,9 +46,7 @@ pub(crate) enum FunctionWarning {
     LongBody,
     TimedOut,
     Unlocked,
-    #[cfg(feature = "queue")]
     AllSlotsWait,
-    #[cfg(feature = "queue")]
     LowerLockBusy,
 }
 
