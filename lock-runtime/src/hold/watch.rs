@@ -40,7 +40,7 @@ impl Hold {
         {
             let due = only.inner().clock.now().plus(limit);
             let watch = |lease: &_| Watch::new(Lease::new(Arc::clone(lease)), Activity::Running).into();
-            return only.inner().keep_alarm(KeptAlarm::Planned(due, watch));
+            return only.inner().replace_alarm(Some(KeptAlarm::Planned(due, watch)));
         }
         let watch = Watch::new(lease.clone(), activity);
         // Each lease gets an alarm from its own manager, because any of them may be the last one.
@@ -48,13 +48,13 @@ impl Hold {
             let background = handle.background();
             let due = background.clock.now().plus(limit);
             let _alarm = background.alarm(due, Waker::from(Arc::clone(&watch)));
-            handle.inner().keep_alarm(KeptAlarm::Set { _alarm });
+            handle.inner().replace_alarm(Some(KeptAlarm::Set { _alarm }));
         }
     }
 
     pub(crate) fn end_watch(&self) {
         for lease in self.own_leases() {
-            lease.inner().cancel_alarm();
+            lease.inner().replace_alarm(None);
         }
     }
 
