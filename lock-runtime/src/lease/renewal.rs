@@ -102,7 +102,7 @@ async fn run_loop(renewals: Renewals, first_epoch: Option<u64>) {
         // `batches` groups the leases by `timeout_class`, so that the timeouts in one batch differ
         // by less than a factor of two. This matters because the whole batch uses the shortest
         // timeout of its leases.
-        let mut batches: Vec<RenewalBatch> = Vec::new();
+        let mut batches = BTreeMap::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if let Some(background) = renewals.background.upgrade() {
                 lease.set_planned_alarm(&background);
@@ -118,19 +118,17 @@ async fn run_loop(renewals: Renewals, first_epoch: Option<u64>) {
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
-            let timeout_class = timeout.as_millis().max(1).ilog2() as usize;
-            if batches.len() <= timeout_class {
-                batches.resize_with(timeout_class + 1, || RenewalBatch::new(&renewals));
-            }
-            let batch = &mut batches[timeout_class];
+            let timeout_class = timeout.as_millis().max(1).ilog2();
+            let new_batch = || RenewalBatch::new(&renewals);
+            let batch = batches.entry(timeout_class).or_insert_with(new_batch);
             batch.leases.insert(batch.leases.len(), lease);
             if batch.leases.len() == LEASES_PER_RENEWAL {
-                let full = std::mem::replace(batch, RenewalBatch::new(&renewals));
+                let full = std::mem::replace(batch, new_batch());
                 tokio::spawn(boxed(renew_batch(full)));
             }
         }
         // One task for each batch: a batch that hangs or panics does not stop the others.
-        for batch in batches.into_iter().filter(|batch| !batch.leases.is_empty()) {
+        for batch in batches.into_values().filter(|batch| !batch.leases.is_empty()) {
             tokio::spawn(boxed(renew_batch(batch)));
         }
         let next = timer.inner.next_wake(now);
