@@ -104,9 +104,9 @@ impl ActiveLeases {
             self.timer.remove(lease);
         }
         lease.release_started();
-        lease.metrics.released(|| ending.held_for, end, ending.lost);
+        lease.metrics.released(ending.held_for, end, ending.lost);
         // Log last, so that a panic in the tracing subscriber cannot prevent the release.
-        lease.telemetry.released(lease.key(), || ending.held_for, ending.lost);
+        lease.telemetry.released(lease.key(), ending.held_for, ending.lost);
         Some(pending)
     }
 }

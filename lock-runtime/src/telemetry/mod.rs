@@ -118,13 +118,13 @@ impl Telemetry {
         self.subscriber.as_ref().map(|subscriber| subscriber.span.clone())
     }
 
-    /// Logs the end of a lease, and records its outcome in its span. `held` returns how long the
-    /// lease was held.
-    pub(crate) fn released(&self, key: &Key, held: impl FnOnce() -> Duration, lost: Option<LostReason>) {
+    /// Logs the end of a lease, and records its outcome in its span. `held` is how long the lease
+    /// was held.
+    pub(crate) fn released(&self, key: &Key, held: Duration, lost: Option<LostReason>) {
         self.emit(|subscriber| {
             let outcome = if lost.is_some() { "lost" } else { "released" };
             subscriber.span.record("outcome", outcome);
-            let held_ms = millis(held());
+            let held_ms = millis(held);
             subscriber.span.record("held_ms", held_ms);
             debug!(key = %subscriber.shown(key), held_ms, "lease ended");
             if subscriber.is_leader {
