@@ -3,7 +3,7 @@
 //! Each manager has such a runtime on a dedicated thread. In tests with a paused clock, the
 //! in-process backend uses each test's own runtime instead.
 
-use std::future::{Future, pending, poll_fn};
+use std::future::{pending, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock, Weak};

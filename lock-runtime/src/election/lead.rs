@@ -1,6 +1,5 @@
 //! `lead`: leader election that runs a future on the leader.
 
-use std::future::Future;
 use std::sync::Arc;
 
 use super::builder::Election;

@@ -1,7 +1,6 @@
 //! Renews leases in batches, and declares expired leases lost.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;

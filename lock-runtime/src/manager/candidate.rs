@@ -1,6 +1,5 @@
 //! [`Candidate`]: one replica's attempts to acquire a lock, for as long as the replica runs.
 
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;

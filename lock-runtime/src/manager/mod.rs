@@ -12,7 +12,6 @@ pub(crate) mod thread_default;
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt;
-use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};

@@ -2,7 +2,6 @@
 
 pub(crate) mod guard;
 
-use std::future::Future;
 use std::panic::Location;
 use std::time::Duration;
 
