@@ -26,10 +26,8 @@ impl Backlog {
         let mut found = Vec::new();
         for (namespace, queue) in queues {
             if !queue.list(Running, 0, 1).await?.is_empty() {
-                eprintln!(
-                    "some jobs in {namespace} have started; they are kept, even if their worker has died",
-                    namespace = quoted(namespace)
-                );
+                let namespace = quoted(namespace);
+                eprintln!("some jobs in {namespace} have started; they are kept, even if their worker has died");
             }
             let job_ids = admin::waiting_jobs(queue).await?;
             if !job_ids.is_empty() {
@@ -41,13 +39,11 @@ impl Backlog {
     }
 
     pub(crate) fn confirm(&self, server: &Server) -> Result<bool, CliError> {
-        confirm::require_terminal("delete the jobs")?;
-        Ok(confirm::ask(&format!(
-            "{} has waiting or scheduled jobs ({} in the namespace {}). Permanently delete all of them?",
-            server.url,
-            self.job_ids.len(),
-            quoted(&self.namespace)
-        ))?)
+        let url = &server.url;
+        let count = self.job_ids.len();
+        let namespace = quoted(&self.namespace);
+        let found = format!("{url} has waiting or scheduled jobs ({count} in the namespace {namespace})");
+        confirm::ask("delete the jobs", &format!("{found}. Permanently delete all of them?"))
     }
 
     /// Returns the number of cancelled jobs.

@@ -4,19 +4,16 @@ use std::io::{self, IsTerminal, Write};
 
 use crate::CliError;
 
+/// Returns true if the operator answers `question` with yes.
+///
 /// Fails if stdin is not a terminal, because the operator then cannot confirm. `action` completes
 /// the hint "pass `--yes` to …".
-pub(crate) fn require_terminal(action: &str) -> Result<(), CliError> {
-    if io::stdin().is_terminal() {
-        return Ok(());
+pub(crate) fn ask(action: &str, question: &str) -> Result<bool, CliError> {
+    if !io::stdin().is_terminal() {
+        return Err(CliError::Usage(format!(
+            "cannot ask for confirmation, because stdin is not a terminal; pass `--yes` to {action}"
+        )));
     }
-    Err(CliError::Usage(format!(
-        "cannot ask for confirmation, because stdin is not a terminal; pass `--yes` to {action}"
-    )))
-}
-
-/// Returns true if the operator answers `question` with yes.
-pub(crate) fn ask(question: &str) -> io::Result<bool> {
     eprint!("{question} [y/N] ");
     io::stderr().flush()?;
     let mut answer = String::new();

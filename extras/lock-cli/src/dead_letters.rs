@@ -37,12 +37,9 @@ impl DeadLetters {
 
     /// Asks `question`. `action` completes the hint "pass `--yes` to …".
     pub(crate) fn confirm(&self, server: &Server, action: &str, question: &str) -> Result<bool, CliError> {
-        confirm::require_terminal(action)?;
-        Ok(confirm::ask(&format!(
-            "{} has dead letters ({} in the namespace {}). {question}",
-            server.url,
-            self.count,
-            quoted(&self.namespace)
-        ))?)
+        let count = self.count;
+        let namespace = quoted(&self.namespace);
+        let found = format!("{} has dead letters ({count} in the namespace {namespace})", server.url);
+        confirm::ask(action, &format!("{found}. {question}"))
     }
 }

@@ -83,32 +83,23 @@ pub(crate) async fn forget(server: &Server, key: &str, yes: bool, as_json: bool)
             found.push(namespace);
         }
     }
-    let what = format!("{key} has a cached result or a schedule", key = quoted(key));
+    let shown = quoted(key);
+    let what = format!("{shown} has a cached result or a schedule");
     if let Some(namespace) = one_namespace::choose(found, String::as_str, &what)? {
-        if !yes {
-            confirm::require_terminal("delete the result")?;
-            let question = format!(
-                "The work for {key} in the namespace {namespace} can then run again. Forget it?",
-                key = quoted(key),
-                namespace = quoted(&namespace)
-            );
-            if !confirm::ask(&question)? {
-                return Ok(Exit::NothingDone);
-            }
+        let place = format!("in the namespace {}", quoted(&namespace));
+        let question = format!("The work for {shown} {place} can then run again. Forget it?");
+        if !yes && !confirm::ask("delete the result", &question)? {
+            return Ok(Exit::NothingDone);
         }
         if server.in_namespace(&namespace)?.forget(key).await? {
             let line = format!(
-                "deleted the stored result of {key}; the function can run again, and a schedule counts as new",
-                key = quoted(key)
+                "deleted the stored result of {shown}; the function can run again, and a schedule counts as new"
             );
             report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
             return Ok(Exit::Success);
         }
     }
-    eprintln!(
-        "no result is cached for {key} {server}, and it has no schedule",
-        key = quoted(key)
-    );
+    eprintln!("no result is cached for {shown} {server}, and it has no schedule");
     Ok(Exit::NothingDone)
 }
 
@@ -119,8 +110,6 @@ async fn has_records(locks: &LockManager, key: &str) -> Result<bool, LockError> 
 }
 
 pub(crate) fn say_free(server: &Server, key: &str) {
-    eprintln!(
-        "{key} is not held {server}; run `distributed-lock list` to see the held locks",
-        key = quoted(key)
-    );
+    let key = quoted(key);
+    eprintln!("{key} is not held {server}; run `distributed-lock list` to see the held locks");
 }

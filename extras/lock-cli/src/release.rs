@@ -11,12 +11,8 @@ use crate::{CliError, Exit, confirm, encoded_key, one_namespace};
 pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) -> Result<Exit, CliError> {
     let candidates = server.candidates(key).await?;
     let found = server.find(&candidates).await?;
-    let Some(held) = one_namespace::choose(
-        found,
-        |held| &held.namespace,
-        &format!("{key} is held", key = quoted(key)),
-    )?
-    else {
+    let what = format!("{} is held", quoted(key));
+    let Some(held) = one_namespace::choose(found, |held| &held.namespace, &what)? else {
         say_free(server, key);
         if let Some(hint) = encoded_key::hint(&candidates).await {
             eprintln!("{hint}");
@@ -33,62 +29,46 @@ pub(crate) async fn run(server: &Server, key: &str, yes: bool, as_json: bool) ->
             shell_quoted(own_key)
         )));
     }
-    if !yes && !is_wanted(&held)? {
+    if !yes && !confirm::ask("release the lock", &question(&held))? {
         return Ok(Exit::NothingDone);
     }
-    let key = held.holder.key();
+    let shown = quoted(own_key);
     let locks = server.in_namespace(&held.namespace)?;
     // Release only the holder that was shown: the lock may have changed hands during the prompt.
     if !admin::force_release(&locks, &held.holder).await? {
-        eprintln!(
-            "nothing was released, because {own_key} has become free or changed holders in the meantime",
-            own_key = quoted(own_key)
-        );
+        eprintln!("nothing was released, because {shown} has become free or changed holders in the meantime");
         return Ok(Exit::NothingDone);
     }
     // An open tied transaction may still keep the lock held. `inspect` reports such a transaction
     // only after the lease has ended, so inspect the lock again.
-    if let Some(holder) = locks.inspect(key).await?
+    if let Some(holder) = locks.inspect(held.holder.key()).await?
         && let Some(tie) = admin::open_tie(&holder)
     {
         let why = explain_tie(tie);
-        let line = format!(
-            "revoked the lease, but {own_key} is still held: {why}",
-            own_key = quoted(own_key)
-        );
+        let line = format!("revoked the lease, but {shown} is still held: {why}");
         report(as_json, &Held::new(&held.namespace, holder).json(), &line)?;
         return Ok(Exit::NothingDone);
     }
     let owner = owner_and_others(&held.holder);
-    let line = format!(
-        "released {own_key}; {owner} may keep writing until it next tries to renew its lease",
-        own_key = quoted(own_key)
-    );
+    let line = format!("released {shown}; {owner} may keep writing until it next tries to renew its lease");
     report(as_json, &held.json(), &line)?;
     Ok(Exit::Success)
 }
 
-fn is_wanted(held: &Held) -> Result<bool, CliError> {
-    confirm::require_terminal("release the lock")?;
+fn question(held: &Held) -> String {
     let holder = &held.holder;
-    let key = holder.key().as_str();
+    let key = quoted(holder.key().as_str());
     let place = format!("in the namespace {}", quoted(&held.namespace));
     if let Some(tie) = admin::open_tie(holder) {
-        eprintln!("{}", explain_tie(tie));
-        let question = format!(
-            "A force-release does not end that transaction, so {key} stays held {place}. Continue anyway?",
-            key = quoted(key)
+        let why = explain_tie(tie);
+        return format!(
+            "{why}\nA force-release does not end that transaction, so {key} stays held {place}. Continue anyway?"
         );
-        return Ok(confirm::ask(&question)?);
     }
     let owner = owner_and_others(holder);
-    let since = held
-        .duration()
-        .map(|time| format!(" (acquired {} ago)", duration(time)));
-    let since = since.unwrap_or_default();
-    let question = format!(
-        "{owner} holds {key}{since} {place} and may be writing now. Force-release the lock?",
-        key = quoted(key)
-    );
-    Ok(confirm::ask(&question)?)
+    let since = match held.duration() {
+        Some(time) => format!(" (acquired {} ago)", duration(time)),
+        None => String::new(),
+    };
+    format!("{owner} holds {key}{since} {place} and may be writing now. Force-release the lock?")
 }
