@@ -17,10 +17,9 @@ pub(crate) async fn hint(candidates: &[Candidate]) -> Option<String> {
         let holders = stream::iter(forms(key.as_str())).map(|form| locks.inspect(form));
         let holders: Vec<_> = holders.buffered(CONCURRENCY).collect().await;
         if let Some(holder) = holders.into_iter().flatten().flatten().next() {
-            let form = holder.key().as_str();
+            let form = quoted(holder.key().as_str());
             return Some(format!(
-                "{form} is held; pass that key, because a template percent-encodes its values",
-                form = quoted(form)
+                "{form} is held; pass that key, because a template percent-encodes its values"
             ));
         }
     }

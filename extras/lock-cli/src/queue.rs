@@ -135,10 +135,7 @@ pub(crate) async fn show(server: &Server, arguments: JobArguments, as_json: bool
     } else {
         Table::new(COUNT_TITLES).print(counts.iter().map(counts_row))?;
         for (namespace, problem) in &jobs.problems {
-            print_line(format!(
-                "\nProblem in {namespace}: {problem}",
-                namespace = quoted(namespace)
-            ))?;
+            print_line(format!("\nProblem in {}: {problem}", quoted(namespace)))?;
         }
         let total = |count: fn(&QueueCounts) -> u64| counts.iter().map(|(_, counts)| count(counts)).sum();
         let heading = "Unfinished jobs, failing ones first, then the oldest";

@@ -168,23 +168,19 @@ pub(crate) async fn retry(server: &Server, key: &str, as_json: bool) -> Result<E
             found.push(candidate);
         }
     }
-    let what = format!("{key} has a tick to retry", key = quoted(key));
+    let shown = quoted(key);
+    let what = format!("{shown} has a tick to retry");
     if let Some(candidate) = one_namespace::choose(found, |candidate| &candidate.namespace, &what)?
         && admin::retry_schedule(&candidate.locks, candidate.key.clone()).await?
     {
-        let (namespace, key) = (candidate.namespace, candidate.key.as_str());
-        let line = format!(
-            "a running replica will retry {key} in the namespace {namespace} within a minute",
-            key = quoted(key),
-            namespace = quoted(&namespace)
-        );
+        let namespace = candidate.namespace;
+        let key = candidate.key.as_str();
+        let place = format!("in the namespace {}", quoted(&namespace));
+        let line = format!("a running replica will retry {} {place} within a minute", quoted(key));
         report(as_json, &json!({"namespace": namespace, "key": key}), &line)?;
         return Ok(Exit::Success);
     }
-    eprintln!(
-        "{key} has no failed tick {server}; run `distributed-lock schedules` to see the schedules",
-        key = quoted(key)
-    );
+    eprintln!("{shown} has no failed tick {server}; run `distributed-lock schedules` to see the schedules");
     Ok(Exit::NothingDone)
 }
 

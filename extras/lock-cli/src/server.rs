@@ -309,9 +309,9 @@ impl Server {
         // reveal it.
         let (mut waiting, mut count) = (Vec::new(), 0);
         while let Some(mut page) = pages.try_next().await? {
-            found
-                .namespaces
-                .extend(page.namespaces.into_iter().filter(|_| self.named.is_none()));
+            if self.named.is_none() {
+                found.namespaces.extend(page.namespaces);
+            }
             found.schedules.extend(page.schedules);
             found.scanned += page.scanned;
             let was_early = count < FIRST_KEYS;
@@ -471,7 +471,7 @@ impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "on {}", self.url)?;
         match &self.named {
-            Some(namespace) => write!(f, " in the namespace {namespace}", namespace = quoted(namespace)),
+            Some(namespace) => write!(f, " in the namespace {}", quoted(namespace)),
             None => Ok(()),
         }
     }

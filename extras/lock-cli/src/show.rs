@@ -104,17 +104,15 @@ async fn find(server: &Server, key: &str) -> Result<(Vec<Report>, Vec<String>), 
         if report.candidate.is_used {
             failures.extend(failed);
         }
+        let place = format!("in the namespace {}", quoted(&report.candidate.namespace));
         if report.scheduled_jobs.is_incomplete {
             warnings.push(format!(
-                "searched only the next {MAX_SEARCHED} scheduled jobs in the namespace {}; this key may have later ones",
-                quoted(&report.candidate.namespace)
+                "searched only the next {MAX_SEARCHED} scheduled jobs {place}; this key may have later ones"
             ));
         }
         if report.dead_letters.is_incomplete {
             warnings.push(format!(
-                "searched only the latest {MAX_SEARCHED} dead letters in the namespace {}; this key may have older \
-                 dead letters",
-                quoted(&report.candidate.namespace)
+                "searched only the latest {MAX_SEARCHED} dead letters {place}; this key may have older dead letters"
             ));
         }
         reports.extend((!report.is_empty()).then_some(report));
@@ -201,35 +199,25 @@ impl Report {
         let mut fields = self.held.as_ref().map_or_else(not_held, Held::json);
         fields["schedule"] = self.schedule.as_ref().map(Scheduled::json).into();
         fields["last_success"] = fields["schedule"]["last_success"].clone();
-        let jobs = self.jobs.iter();
-        fields["jobs"] = jobs
-            .map(|unfinished| arguments.add_to(unfinished.json(), &unfinished.job))
-            .collect();
+        let unfinished = |unfinished: &Unfinished| arguments.add_to(unfinished.json(), &unfinished.job);
+        fields["jobs"] = self.jobs.iter().map(unfinished).collect();
         fields["job_count"] = self.job_count.into();
-        let scheduled_jobs = self.scheduled_jobs.listed.iter();
-        fields["scheduled_jobs"] = scheduled_jobs
-            .map(|job| arguments.add_to(scheduled_json(namespace, job), job))
-            .collect();
+        let scheduled = |job| arguments.add_to(scheduled_json(namespace, job), job);
+        fields["scheduled_jobs"] = self.scheduled_jobs.listed.iter().map(scheduled).collect();
         fields["scheduled_job_count"] = self.scheduled_jobs.count.into();
         fields["dead_letter_count"] = self.dead_letters.count.into();
-        let dead_letters = self.dead_letters.listed.iter();
-        fields["dead_letters"] = dead_letters
-            .map(|job| arguments.add_to(dead_letter_json(namespace, job), job))
-            .collect();
+        let dead_letter = |job| arguments.add_to(dead_letter_json(namespace, job), job);
+        fields["dead_letters"] = self.dead_letters.listed.iter().map(dead_letter).collect();
         let result = self.result.as_ref().map(|result| result_json(result, with_value));
         with_raw_field(&fields, "result", result.as_deref().unwrap_or("null"))
     }
 
     fn print(&self, with_value: bool, arguments: JobArguments) -> io::Result<()> {
-        let namespace = &self.candidate.namespace;
-        let key = self.candidate.key.as_str();
+        let namespace = quoted(&self.candidate.namespace);
+        let key = quoted(self.candidate.key.as_str());
         match &self.held {
             Some(held) => print_holder(held)?,
-            None => print_line(format!(
-                "nobody holds {key} in the namespace {namespace}",
-                key = quoted(key),
-                namespace = quoted(namespace)
-            ))?,
+            None => print_line(format!("nobody holds {key} in the namespace {namespace}"))?,
         }
         if let Some(result) = &self.result {
             print_result(result, with_value)?;
@@ -242,11 +230,8 @@ impl Report {
         print_scheduled(self.scheduled_jobs.listed.iter(), self.scheduled_jobs.count)?;
         print_dead_letters(self.dead_letters.listed.iter(), self.dead_letters.count)?;
         let unfinished = self.jobs.iter().map(|unfinished| &unfinished.job);
-        arguments.print(
-            unfinished
-                .chain(&self.scheduled_jobs.listed)
-                .chain(&self.dead_letters.listed),
-        )
+        let others = self.scheduled_jobs.listed.iter().chain(&self.dead_letters.listed);
+        arguments.print(unfinished.chain(others))
     }
 }
 

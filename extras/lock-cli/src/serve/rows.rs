@@ -28,7 +28,11 @@ impl HolderIds {
     }
 }
 
-pub(super) fn lock(held: &Held, ids: &HolderIds) -> Value {
+pub(super) fn locks(locks: &[Held], ids: &HolderIds) -> Vec<Value> {
+    locks.iter().map(|held| lock(held, ids)).collect()
+}
+
+fn lock(held: &Held, ids: &HolderIds) -> Value {
     let mut row = held.json();
     row["id"] = ids.of(&held.holder).into();
     row["is_stuck"] = is_stuck(&held.holder).into();

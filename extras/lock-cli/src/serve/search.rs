@@ -82,6 +82,7 @@ impl<'a> Search<'a> {
         for (namespace, counts) in queues {
             let locks = self.site.server.in_namespace(namespace)?;
             let queue = locks.queue();
+            let place = format!("in the namespace {}", quoted(namespace));
             let dead_letters = queue::search(&queue, JobState::Dead, u64::MAX, |job| {
                 read += 1;
                 let found = compare(text, namespace, job.key().as_str());
@@ -94,10 +95,8 @@ impl<'a> Search<'a> {
                 self.scheduled_jobs.add(found, || scheduled_json(namespace, &job));
             });
             if !scheduled.await? {
-                self.warnings.push(format!(
-                    "searched only the next {MAX_SEARCHED} scheduled jobs in the namespace {namespace}",
-                    namespace = quoted(namespace)
-                ));
+                let warning = format!("searched only the next {MAX_SEARCHED} scheduled jobs {place}");
+                self.warnings.push(warning);
             }
             // `read_key` gets the jobs of the key itself from an index, in the order in which they
             // run.
@@ -110,18 +109,11 @@ impl<'a> Search<'a> {
             });
             let unfinished = unfinished.await?;
             self.jobs.longer.listed.extend(unfinished.iter().map(Unfinished::json));
-            if counts
-                .due
-                .max(counts.retrying)
-                .max(counts.running)
-                .max(counts.unsupported)
-                > MAX_SEARCHED
-            {
-                self.warnings.push(format!(
-                    "searched only {MAX_SEARCHED} unfinished jobs of each state in the namespace {namespace} for \
-                     longer keys",
-                    namespace = quoted(namespace)
-                ));
+            let by_state = [counts.due, counts.retrying, counts.running, counts.unsupported];
+            if by_state.iter().any(|count| *count > MAX_SEARCHED) {
+                let warning =
+                    format!("searched only {MAX_SEARCHED} unfinished jobs of each state {place} for longer keys");
+                self.warnings.push(warning);
             }
         }
         Ok(read)
@@ -145,10 +137,7 @@ impl<'a> Search<'a> {
             self.schedules.add(found, || schedule.json());
         }
         let lock_rows = |locks: &[Held], count: usize| Rows {
-            listed: locks
-                .iter()
-                .map(|held| rows::lock(held, &self.site.holder_ids))
-                .collect(),
+            listed: rows::locks(locks, &self.site.holder_ids),
             count: count as u64,
         };
         let (longer, longer_count) = self.longer_locks.finish();

@@ -61,26 +61,24 @@ pub(super) async fn read(site: &Site, search: &str) -> Result<Snapshot, CliError
         jobs => jobs?,
     };
     let schedules = schedules::all(server, found).await?;
-    let unfinished = jobs
-        .counts
-        .iter()
-        .map(|(_, counts)| count_unfinished(counts).min(MAX_SEARCHED));
-    let mut records = (lock_count + schedules.len()) as u64 + unfinished.sum::<u64>();
+    let mut records = (lock_count + schedules.len()) as u64;
+    for (_, counts) in &jobs.counts {
+        records += count_unfinished(counts).min(MAX_SEARCHED);
+    }
     let mut results = Value::Null;
     if let Some(mut search) = search {
         records += search.read_jobs(&jobs.counts).await?;
         results = search.finish(&namespaces, &schedules).await?;
     }
 
-    let lock_rows = |locks: &[Held]| Value::from_iter(locks.iter().map(|held| rows::lock(held, &site.holder_ids)));
     let mut json = json!({
         "server": server.url,
         "namespace": server.named,
         "allow_changes": site.allow_changes,
         "lock_count": lock_count,
-        "locks": lock_rows(&locks),
+        "locks": rows::locks(&locks, &site.holder_ids),
         "stuck_lock_count": stuck_count,
-        "stuck_locks": lock_rows(&stuck),
+        "stuck_locks": rows::locks(&stuck, &site.holder_ids),
         "queues": Value::from_iter(jobs.counts_json()),
         "jobs": Value::from_iter(jobs.unfinished.iter().map(Unfinished::json)),
         "scheduled_jobs": Value::from_iter(jobs.scheduled.iter().map(|(name, job)| scheduled_json(name, job))),
