@@ -15,7 +15,6 @@
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,19 +57,11 @@ pub(super) struct Admission {
     lease: JobLease,
     manager: LockManager,
     slots: Arc<Slots>,
-    /// The job's task changes it, and the worker reads it and stops the run.
-    stage: Mutex<Stage>,
-}
-
-enum Stage {
-    /// The job has no slot.
-    Waiting,
-    /// The job has a slot, but not yet all of its locks.
-    Acquiring(Slot),
-    /// The body may start, or has started.
-    Running(Slot, Run),
-    /// The slot is free again.
-    Finished(Run),
+    /// `None` while the job waits without a slot, and once its result is on its way.
+    slot: Mutex<Option<Slot>>,
+    /// `Some` once the body may start. The job's task sets it, and the worker reads it and stops
+    /// the run.
+    run: Mutex<Option<Run>>,
 }
 
 #[derive(Clone)]
@@ -84,33 +75,6 @@ struct Run {
     has_permanent_error: bool,
 }
 
-impl Stage {
-    fn start(&mut self, run: Run) {
-        debug_assert!(matches!(self, Self::Acquiring(_)), "a job starts once, in a slot");
-        *self = match mem::replace(self, Self::Waiting) {
-            Self::Acquiring(slot) => Self::Running(slot, run),
-            other => other,
-        };
-    }
-
-    fn take_slot(&mut self) -> Option<Slot> {
-        let (next, slot) = match mem::replace(self, Self::Waiting) {
-            Self::Acquiring(slot) => (Self::Waiting, Some(slot)),
-            Self::Running(slot, run) => (Self::Finished(run), Some(slot)),
-            without_slot @ (Self::Waiting | Self::Finished(_)) => (without_slot, None),
-        };
-        *self = next;
-        slot
-    }
-
-    fn run_mut(&mut self) -> Option<&mut Run> {
-        match self {
-            Self::Waiting | Self::Acquiring(_) => None,
-            Self::Running(_, run) | Self::Finished(run) => Some(run),
-        }
-    }
-}
-
 impl Run {
     fn loss(&self) -> Option<LostReason> {
         if self.is_stopped {
@@ -122,11 +86,8 @@ impl Run {
     /// Returns true if a body with `"continue"` has seen its stop. Its output stands, but may only
     /// be its answer to that.
     fn has_given_up(&self) -> bool {
-        !self.on_lost.drops_body()
-            && self
-                .lock
-                .inners()
-                .any(|lease| matches!(lease.snapshot().stop, Stop::Noticed(_)))
+        let has_noticed = |lease: &LeaseInner| matches!(lease.snapshot().stop, Stop::Noticed(_));
+        !self.on_lost.drops_body() && self.lock.inners().any(has_noticed)
     }
 }
 
@@ -150,21 +111,22 @@ impl Admission {
             lease,
             manager,
             slots,
-            stage: Mutex::new(slot.map_or(Stage::Waiting, Stage::Acquiring)),
+            slot: Mutex::new(slot),
+            run: Mutex::new(None),
         }
     }
 
     pub(super) fn has_slot(&self) -> bool {
-        matches!(*self.stage.lock(), Stage::Acquiring(_) | Stage::Running(..))
+        self.slot.lock().is_some()
     }
 
     /// Returns a copy, so that the mutex is not held while a lease wakes tasks or logs.
     fn run(&self) -> Option<Run> {
-        self.stage.lock().run_mut().cloned()
+        self.run.lock().clone()
     }
 
     fn free_slot(&self) {
-        let slot = self.stage.lock().take_slot();
+        let slot = self.slot.lock().take();
         drop(slot);
     }
 
@@ -191,7 +153,8 @@ impl Admission {
         // Before the check, so that a worker or a manager that stops later finds the job.
         self.lease.count_as_started();
         if let Some(lease) = hold.lease() {
-            self.stage.lock().start(Run {
+            debug_assert!(self.has_slot() && !self.has_started(), "a job starts once, in a slot");
+            *self.run.lock() = Some(Run {
                 lock: lease.clone(),
                 on_lost: options.on_lost,
                 is_stopped: false,
@@ -274,20 +237,20 @@ impl Admission {
         let Ok(Some(slot)) = timeout(limit, self.slots.acquire(&self.job)).await else {
             return Err(RunReport::Returned(JobResult::NoSlot));
         };
-        *self.stage.lock() = Stage::Acquiring(slot);
+        *self.slot.lock() = Some(slot);
         Ok(())
     }
 
     async fn acquire_all_lower(&self, lower: &mut [Attribute], hold: &mut Hold) -> Result<(), RunReport> {
         // These waits can be long, and innocent jobs become suspect too.
-        if let Stage::Acquiring(slot) = &mut *self.stage.lock() {
+        if let Some(slot) = &mut *self.slot.lock() {
             slot.admit_other_suspects();
         }
         for attribute in lower {
             self.acquire_lower(attribute, hold).await?;
         }
         if self.job.is_suspect()
-            && let Stage::Acquiring(slot) = &mut *self.stage.lock()
+            && let Some(slot) = &mut *self.slot.lock()
             && !self.slots.exclude_other_suspects(slot)
         {
             return Err(self.returned());
@@ -364,7 +327,7 @@ impl Admission {
     }
 
     pub(super) fn has_started(&self) -> bool {
-        matches!(*self.stage.lock(), Stage::Running(..) | Stage::Finished(_))
+        self.run.lock().is_some()
     }
 
     /// Stops the body. Returns true if the caller must wait for the job's task instead of aborting
@@ -374,7 +337,7 @@ impl Admission {
             return false;
         };
         let is_held = lock.is_held();
-        if let Some(run) = self.stage.lock().run_mut() {
+        if let Some(run) = &mut *self.run.lock() {
             run.is_stopped = is_held;
         }
         for lease in lock.inners() {
@@ -440,7 +403,7 @@ impl Runner for Admission {
             while extended.as_ref().is_err_and(LockError::is_unavailable) {
                 extended = lock.extend().await;
             }
-            if let Some(run) = self.stage.lock().run_mut() {
+            if let Some(run) = &mut *self.run.lock() {
                 run.has_permanent_error = extended.is_ok();
             }
         })
