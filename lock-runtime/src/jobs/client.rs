@@ -1,11 +1,9 @@
 //! Sends requests to the job backend of the backend, on the background thread, and retries them
 //! until the backend replies.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryFutureExt;
 use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
@@ -65,12 +63,7 @@ impl JobClient {
     /// Retries `request` until there is a reply, a permanent failure, or [`CALLER_TIMEOUT`] is
     /// over. The request must be idempotent.
     pub(super) async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> BackendResult<T> {
-        self.request_with(CALLER_TIMEOUT, request, |reply| reply).await
-    }
-
-    /// Like [`request`](Self::request), within [`call_timeout`](Self::call_timeout).
-    pub(super) async fn request_for_call<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> BackendResult<T> {
-        self.request_with(self.call_timeout(), request, |reply| reply).await
+        self.request_within(CALLER_TIMEOUT, request).await
     }
 
     /// Returns [`CALLER_TIMEOUT`], limited by the manager's `outage_timeout`.
@@ -78,16 +71,14 @@ impl JobClient {
         CALLER_TIMEOUT.min(self.context.request_limit())
     }
 
-    /// Like [`request`](Self::request), with a `timeout`. `read` converts the reply in a background
-    /// task, so `read` runs even if this future is dropped.
-    pub(super) async fn request_with<T: Send + 'static, R: Send + 'static>(
+    /// Like [`request`](Self::request), with a `timeout`.
+    pub(super) async fn request_within<T: Send + 'static>(
         &self,
         timeout: Duration,
         request: impl StoreRequest<T>,
-        read: impl FnOnce(T) -> R + Send + 'static,
-    ) -> BackendResult<R> {
-        self.in_background(self.retry_request(timeout, REPLY_TIMEOUT, request).map_ok(read))
-            .await
+    ) -> BackendResult<T> {
+        let retrying = self.retry_request(timeout, REPLY_TIMEOUT, request);
+        self.in_background(retrying).await
     }
 
     /// Runs `request` in a background task, which goes on if this future is dropped.
@@ -154,7 +145,7 @@ impl JobClient {
         turn.carry(request).await
     }
 
-    fn retry_request<T: Send + 'static, Q: StoreRequest<T>>(
+    pub(super) fn retry_request<T: Send + 'static, Q: StoreRequest<T>>(
         &self,
         timeout: Duration,
         attempt_timeout: Duration,

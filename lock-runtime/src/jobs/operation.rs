@@ -1,12 +1,13 @@
 //! [`Operation`]: one operation of the application on the queue, which a shutdown either refuses
 //! before it has sent anything, or waits for.
 
+use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::client::{CALLER_TIMEOUT, JobClient, StoreRequest};
-use crate::backend::task_stopped;
+use crate::backend::{REPLY_TIMEOUT, task_stopped};
 use crate::context::shutdown::ShutdownPhase;
 use crate::error::LockError;
 use crate::hold::{nesting, refusals};
@@ -70,12 +71,9 @@ impl Operation {
     /// Like [`JobClient::request`].
     pub(super) async fn request<T: Send + 'static>(self, request: impl StoreRequest<T>) -> Result<T, LockError> {
         let Self { client, unfinished, .. } = self;
+        let retrying = client.retry_request(CALLER_TIMEOUT, REPLY_TIMEOUT, request);
         // The background task keeps the token, so a caller that is not polled delays no shutdown.
-        let read = move |reply| {
-            drop(unfinished);
-            reply
-        };
-        let reply = client.request_with(CALLER_TIMEOUT, request, read).await;
+        let reply = client.in_background(retrying.inspect(|_| drop(unfinished))).await;
         reply.map_err(|failure| client.error(None, failure))
     }
 

@@ -52,7 +52,7 @@ pub(super) async fn deliver(
         client
             .background
             .spawn(send(operation, jobs, Arc::clone(&origins), caller));
-        // See `JobClient::request_with` for the budget.
+        // See `JobClient::in_background` for the budget.
         unconstrained(outcome).await
     };
     let key = origins[0].key.clone();

@@ -24,7 +24,7 @@ pub(crate) fn no_unfinished_jobs(manager: &LockManager, mut key: Key) -> Result<
     let client = JobClient::new(manager, Some(&key))?;
     let group = Arc::<str>::from(key.as_str());
     Ok(Box::pin(async move {
-        let reply = client.request_for_call(move |store, timeout| {
+        let reply = client.request_within(client.call_timeout(), move |store, timeout| {
             let group = Arc::clone(&group);
             Box::pin(async move { store.has_unfinished(&group, timeout).await })
         });

@@ -177,11 +177,9 @@ impl JobLeases {
         let lease = self.lease;
         // Use `lease * 2 / 3` as the timeout, so that the request times out when the job leases
         // expire. The heartbeat runs after a third of their ttl, so two thirds are left.
-        let extended = self.client.request_with(
-            lease * 2 / 3,
-            move |store, timeout| store.extend(&leases, lease, timeout),
-            |extended| extended,
-        );
+        let limit = lease * 2 / 3;
+        let client = &self.client;
+        let extended = client.request_within(limit, move |store, timeout| store.extend(&leases, lease, timeout));
         for (&(id, token), extended) in batch.iter().zip(extended.await?) {
             if !extended {
                 self.forget(id, token);
@@ -265,14 +263,10 @@ impl JobLease {
         let lease = self.leases.lease;
         let client = &self.leases.client;
         let request = client.request(move |store, timeout| store.park(id, token, lease, timeout));
-        let is_parked = self
-            .held
-            .recalled
-            .run_until_cancelled(request)
-            .await
-            .unwrap_or(Ok(false));
+        let recalled = &self.held.recalled;
+        let is_parked = recalled.run_until_cancelled(request).await.unwrap_or(Ok(false));
         if is_parked.map_err(|failure| client.error(None, failure))? {
-            self.held.recalled.cancelled().await;
+            recalled.cancelled().await;
         }
         Ok(())
     }
