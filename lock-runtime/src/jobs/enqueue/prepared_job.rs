@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 use super::captured_call::capture;
-use super::checked_job::new_job;
+use super::checked_job::CheckedJob;
 use super::due::Due;
 use crate::backend::jobs::NewJob;
 use crate::backend::postgres::jobs::prepared_value;
@@ -143,10 +143,10 @@ impl PreparedJob {
         };
         context.add_namespace(&mut call.key)?;
         let schema = context.capabilities.require_transactions(&call.key)?.clone();
-        let (key, job) = new_job(context, call)?;
+        let CheckedJob { job, origin } = CheckedJob::new(context, call, None)?;
         Ok(Self {
             value: OnceLock::new(),
-            key,
+            key: origin.key,
             job,
             schema,
             names_manager: named.is_some(),
