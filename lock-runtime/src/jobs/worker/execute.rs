@@ -58,10 +58,9 @@ impl WorkerContext {
         let payload =
             Payload::decode(payload).map_err(|(Undecodable::Newer(reason) | Undecodable::Broken(reason))| reason)?;
         let path = &payload.function;
-        let function = self
-            .functions
-            .get(path)
-            .ok_or_else(|| self.functions.explain_missing(path))?;
+        let Some(function) = self.functions.get(path) else {
+            return Err(self.functions.explain_missing(path));
+        };
         self.check_arguments(function, &payload.arguments)
             .map_err(|unreadable| unreadable.reason)
     }
@@ -88,10 +87,12 @@ impl WorkerContext {
             .is_some_and(|report| report.postponed.contains(&id))
     }
 
-    fn report_unsupported(&self, function: &str, job: &LeasedJob, reason: &str) {
+    /// Returns the result that leaves the job to other workers. Warns once for each function.
+    fn unsupported(&self, function: &str, job: &LeasedJob, cause: FailureReason, reason: &str) -> JobResult {
         if self.reported_functions.lock().insert(function.to_owned()) {
             telemetry::unsupported(&self.manager.0.context, job, reason);
         }
+        JobResult::unsupported(cause, reason)
     }
 }
 
@@ -138,15 +139,13 @@ async fn run_function(context: &WorkerContext, admission: &Arc<Admission>, paylo
     }
     let Some(function) = context.functions.get(path) else {
         let reason = context.functions.explain_missing(path);
-        context.report_unsupported(path, job, &reason);
-        return JobResult::unsupported(FailureReason::UnknownFunction, &reason);
+        return context.unsupported(path, job, FailureReason::UnknownFunction, &reason);
     };
     // The run reads only its parameters. The full check may find a more exact reason.
     if function.unread_argument(&payload.arguments).is_some()
         && let Err(unreadable) = context.check_arguments(function, &payload.arguments)
     {
-        context.report_unsupported(path, job, &unreadable.reason);
-        return JobResult::unsupported(unreadable.cause, &unreadable.reason);
+        return context.unsupported(path, job, unreadable.cause, &unreadable.reason);
     }
     let job_run = JobRun::new(
         function.path,
@@ -174,8 +173,7 @@ async fn run_function(context: &WorkerContext, admission: &Arc<Admission>, paylo
         Ok(()) => match job_run.take_report() {
             Some(RunReport::Returned(result)) => return result,
             Some(RunReport::Unreadable(unreadable)) if !context.supports(&job.payload) => {
-                context.report_unsupported(path, job, &unreadable.reason);
-                return JobResult::unsupported(unreadable.cause, &unreadable.reason);
+                return context.unsupported(path, job, unreadable.cause, &unreadable.reason);
             }
             // The run could not deserialize the arguments, but `supports` now can. Count a failed
             // attempt instead of reporting the job as unsupported. Otherwise this worker would find
@@ -183,11 +181,10 @@ async fn run_function(context: &WorkerContext, admission: &Arc<Admission>, paylo
             Some(RunReport::Unreadable(unreadable)) => (Ending::Failed, FailureReason::Exhausted, unreadable.reason),
             Some(RunReport::Ended(Ok(()))) => (Ending::Succeeded, FailureReason::Failed, String::new()),
             Some(RunReport::Ended(Err(error))) => (Ending::Failed, FailureReason::Failed, error),
-            Some(RunReport::Refused(error)) => (
-                ending_of_refusal(&error, job),
-                FailureReason::Refused,
-                error.to_string(),
-            ),
+            Some(RunReport::Refused(error)) => {
+                let ending = ending_of_refusal(&error, job);
+                (ending, FailureReason::Refused, error.to_string())
+            }
             Some(RunReport::Lost(reason)) => {
                 let error = format!("the lease on the job's lock was lost ({reason})");
                 (Ending::Failed, FailureReason::Exhausted, error)

@@ -148,25 +148,15 @@ pub(super) fn run_settled(
             }
             "again"
         }
-        (_, JobResult::Dead { cause, error }) => {
+        (_, JobResult::Dead { cause, error }) | (SettleReply::Exhausted, JobResult::Retry { cause, error, .. }) => {
+            let is_exhausted = matches!(result, JobResult::Retry { .. });
             log_job!(
                 error,
                 context,
                 job,
                 cause,
                 error = shown_error(error),
-                "job became a dead letter; see `distributed-lock queue`"
-            );
-            "dead"
-        }
-        (SettleReply::Exhausted, JobResult::Retry { cause, error, .. }) => {
-            log_job!(
-                error,
-                context,
-                job,
-                cause,
-                error = shown_error(error),
-                attempts = job.max_attempts,
+                attempts = is_exhausted.then_some(job.max_attempts),
                 "job became a dead letter; see `distributed-lock queue`"
             );
             "dead"
