@@ -70,6 +70,8 @@ impl Schedule {
         E: Into<Box<dyn Error + Send + Sync>>,
     {
         // Parse now, so that the future does not borrow `expression` and can be spawned.
-        periodic::run(self, Ticks::cron(expression), job)
+        let ticks =
+            Ticks::cron(expression).map_err(|reason| LockError::invalid_option(Some(&self.key), "cron", reason));
+        periodic::run(self, ticks, job)
     }
 }

@@ -1,12 +1,11 @@
 //! `every`: periodic jobs that succeed once per tick, on any one replica.
 
 use std::error::Error;
-use std::future::Future;
 use std::time::{Duration, SystemTime};
 
 use super::builder::Schedule;
 use super::replica::Replica;
-use super::ticks::{InvalidTicks, Ticks};
+use super::ticks::Ticks;
 use crate::error::LockError;
 use crate::telemetry;
 
@@ -78,14 +77,15 @@ impl Schedule {
         F: Future<Output = Result<(), E>>,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        run(self, Ticks::every(period), job).await
+        let ticks = Ticks::every(period).map_err(|reason| LockError::invalid_option(Some(&self.key), "period", reason));
+        run(self, ticks, job).await
     }
 }
 
 /// Runs the job until a shutdown.
 pub(super) async fn run<F, E>(
     schedule: Schedule,
-    ticks: Result<Ticks, InvalidTicks>,
+    ticks: Result<Ticks, LockError>,
     job: impl FnMut(SystemTime) -> F,
 ) -> Result<(), LockError>
 where
@@ -93,7 +93,7 @@ where
     E: Into<Box<dyn Error + Send + Sync>>,
 {
     let redact = schedule.manager.0.context.settings.redact_keys;
-    let ended = match Replica::new(schedule, ticks) {
+    let ended = match ticks.and_then(|ticks| Replica::new(schedule, ticks)) {
         Ok(replica) => replica.run(job).await,
         Err(error) => Err(error),
     };

@@ -3,13 +3,13 @@
 //! Each [check](Recorder::check) also repairs two records, without the lock: a success that the
 //! server does not have, and a definition that is missing, old or different.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::unconstrained;
 
 use super::attempt::{Attempt, AttemptState};
+use super::builder::Schedule;
 use super::decision::{Facts, Next, Reason, decide};
 use super::records::{RETENTION, Records};
 use super::ticks::Ticks;
@@ -27,7 +27,6 @@ use crate::error::user_text::storable;
 use crate::hold::Hold;
 use crate::key::Key;
 use crate::manager::candidate::Candidate;
-use crate::options::CallOptions;
 use crate::telemetry;
 use crate::telemetry::metrics::OverdueGauge;
 
@@ -74,13 +73,7 @@ struct Success {
 }
 
 impl Recorder {
-    pub(super) fn new(
-        candidate: &Candidate,
-        options: &CallOptions,
-        ticks: Ticks,
-        max_attempts: u32,
-        retry_delay: Option<Duration>,
-    ) -> Result<Self, LockError> {
+    pub(super) fn new(candidate: &Candidate, schedule: &Schedule, ticks: Ticks) -> Result<Self, LockError> {
         let context = candidate.context();
         let mut key = candidate.key().clone();
         context.add_namespace(&mut key)?;
@@ -98,14 +91,14 @@ impl Recorder {
             store,
             key,
             ticks,
-            max_attempts,
-            retry_delay,
-            ttl: options.ttl.unwrap_or(context.settings.default_ttl),
+            max_attempts: schedule.max_attempts,
+            retry_delay: schedule.retry_delay,
+            ttl: schedule.options.ttl.unwrap_or(context.settings.default_ttl),
             started: candidate.background.clock.now(),
             started_ms: None,
             period: Duration::ZERO,
             success: None,
-            overdue: OverdueGauge::new(options.site.name),
+            overdue: OverdueGauge::new(schedule.options.site.name),
             has_reported_difference: false,
             clock_warnings: LogThrottle::default(),
         })

@@ -26,7 +26,6 @@
 //! A shutdown does so at once, except in the last row.
 
 use std::error::Error;
-use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
@@ -38,7 +37,7 @@ use super::attempt::Attempt;
 use super::builder::Schedule;
 use super::decision::{Action, Next};
 use super::recorder::Recorder;
-use super::ticks::{InvalidTicks, Ticks};
+use super::ticks::Ticks;
 use crate::backend::{Coverage, Subscription};
 use crate::background::clock::BootInstant;
 use crate::error::user_text::with_sources;
@@ -109,26 +108,18 @@ enum Progress {
 }
 
 impl Replica {
-    pub(super) fn new(schedule: Schedule, ticks: Result<Ticks, InvalidTicks>) -> Result<Self, LockError> {
-        let Schedule {
-            manager,
-            key,
-            options,
-            max_attempts,
-            retry_delay,
-        } = schedule;
-        let invalid = |option, reason| LockError::invalid_option(Some(&key), option, reason);
-        let ticks = ticks.map_err(|InvalidTicks { option, reason }| invalid(option, reason))?;
-        if max_attempts == 0 {
+    pub(super) fn new(schedule: Schedule, ticks: Ticks) -> Result<Self, LockError> {
+        let key = &schedule.key;
+        if schedule.max_attempts == 0 {
             let reason = "a job with 0 attempts would never run; use at least 1";
-            return Err(invalid("attempts_per_tick", reason.to_owned()));
+            return Err(LockError::invalid_option(Some(key), "attempts_per_tick", reason));
         }
-        check_retry_delay(retry_delay, Some(&key))?;
-        let candidate = Candidate::new(manager, key, &options)?;
+        check_retry_delay(schedule.retry_delay, Some(key))?;
+        let candidate = Candidate::new(schedule.manager.clone(), key.clone(), &schedule.options)?;
         Ok(Self {
-            recorder: Recorder::new(&candidate, &options, ticks, max_attempts, retry_delay)?,
+            recorder: Recorder::new(&candidate, &schedule, ticks)?,
             candidate,
-            options,
+            options: schedule.options,
             acquiring: Acquiring::AtOnce,
         })
     }

@@ -15,32 +15,21 @@ pub(crate) enum Ticks {
     Cron(Box<Calendar>),
 }
 
-/// Why a period or a cron expression is refused. It becomes a `LockError::InvalidOption`.
-pub(super) struct InvalidTicks {
-    pub(super) option: &'static str,
-    pub(super) reason: String,
-}
-
 impl Ticks {
-    pub(super) fn every(period: Duration) -> Result<Self, InvalidTicks> {
+    /// The error says why the period is refused.
+    pub(super) fn every(period: Duration) -> Result<Self, String> {
         let period_ms = millis(period);
         if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(period_ms) {
-            return Err(InvalidTicks {
-                option: "period",
-                reason: format!(
-                    "the period must be a whole number of milliseconds between 1 ms and 100 years, but is {period:?}"
-                ),
-            });
+            return Err(format!(
+                "the period must be a whole number of milliseconds between 1 ms and 100 years, but is {period:?}"
+            ));
         }
         Ok(Self::Every(period_ms))
     }
 
     #[cfg(feature = "cron")]
-    pub(super) fn cron(expression: &str) -> Result<Self, InvalidTicks> {
-        match Calendar::parse(expression) {
-            Ok(calendar) => Ok(Self::Cron(Box::new(calendar))),
-            Err(reason) => Err(InvalidTicks { option: "cron", reason }),
-        }
+    pub(super) fn cron(expression: &str) -> Result<Self, String> {
+        Ok(Self::Cron(Box::new(Calendar::parse(expression)?)))
     }
 
     /// The inverse of [`definition`](Self::definition).
