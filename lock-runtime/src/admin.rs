@@ -163,9 +163,8 @@ pub async fn schedule(locks: &LockManager, key: Key) -> Result<Option<Schedule>,
     let attempt = records.attempt;
     let is_running = attempt.state == AttemptState::Running && locks.inspect(key).await?.is_some();
     let is_late = Ticks::parse(&definition.text).is_some_and(|ticks| {
-        let done_ms = definition
-            .number
-            .max(success.as_ref().map_or(0, |success| success.number));
+        let success_ms = success.as_ref().map_or(0, |success| success.number);
+        let done_ms = definition.number.max(success_ms);
         let (_, due_ms) = ticks.around(done_ms.min(records.now_ms));
         let (_, next_ms) = ticks.around(due_ms);
         next_ms <= records.now_ms || (!is_running && due_ms + 60_000 < records.now_ms)
@@ -177,20 +176,12 @@ pub async fn schedule(locks: &LockManager, key: Key) -> Result<Option<Schedule>,
             finished: system_time(success.written_ms).unwrap_or(UNIX_EPOCH),
             owner: success.text,
         }),
-        tick: if attempt.tick_ms > 0 {
-            system_time(attempt.tick_ms)
-        } else {
-            None
-        },
+        tick: system_time(attempt.tick_ms).filter(|tick| *tick > UNIX_EPOCH),
         attempts: attempt.count,
         is_running,
         is_late,
         is_paused,
-        error: if attempt.error.is_empty() {
-            None
-        } else {
-            Some(attempt.error)
-        },
+        error: Some(attempt.error).filter(|error| !error.is_empty()),
     }))
 }
 

@@ -51,10 +51,8 @@ impl LockManagerBuilder {
         let invalid = |option, reason: &str| LockError::invalid_option(None, option, reason);
         check_ttl(self.settings.default_ttl).map_err(|reason| invalid("default_ttl", &reason))?;
         if self.for_manager.default_wait > Some(MAX_DURATION) {
-            return Err(invalid(
-                "default_wait",
-                "the duration is longer than 100 years; use a shorter one",
-            ));
+            let reason = "the duration is longer than 100 years; use a shorter one";
+            return Err(invalid("default_wait", reason));
         }
         let owner = self.owner.unwrap_or_else(default_owner);
         if owner.len() > 256 || owner.chars().any(char::is_control) {

@@ -6,7 +6,6 @@ mod namespace;
 pub(crate) mod sqlx_pool;
 
 use std::error::Error;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

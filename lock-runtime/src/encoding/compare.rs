@@ -2,6 +2,7 @@
 //! map or a sequence, because equal hash maps and sets iterate in different orders.
 
 use std::collections::VecDeque;
+use std::iter::zip;
 
 use super::value::Value;
 
@@ -20,10 +21,7 @@ pub(super) fn changed_path(written: &Value, read: &Value) -> Option<String> {
         (Value::ByteSeq(written), Value::ByteSeq(read)) => sorted(written.iter()) == sorted(read.iter()),
         (Value::Tuple(written), Value::Tuple(read)) => match (&**written, &**read) {
             (Value::Seq(written), Value::Seq(read)) if written.len() == read.len() => {
-                let path = written
-                    .iter()
-                    .zip(read)
-                    .find_map(|(one, other)| changed_path(one, other))?;
+                let path = zip(written, read).find_map(|(one, other)| changed_path(one, other))?;
                 return Some(format!("[…]{path}"));
             }
             _ => false,
@@ -57,11 +55,7 @@ fn unmatched<'a, T>(
     changed: fn(&T, &T) -> Option<String>,
     sort_key: fn(&T) -> Value,
 ) -> Option<(&'a T, String)> {
-    let in_place: Vec<_> = written
-        .iter()
-        .zip(read)
-        .map(|(one, other)| changed(one, other))
-        .collect();
+    let in_place: Vec<_> = zip(written, read).map(|(one, other)| changed(one, other)).collect();
     // After sorting, the first candidate nearly always matches. But rounding can change that order.
     let moved = |items: &'a [T]| {
         let has_moved = |(_, index): &(_, usize)| in_place.get(*index) != Some(&None);

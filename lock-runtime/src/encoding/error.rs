@@ -80,9 +80,8 @@ fn follow<'a>(value: &'a Value, segment: &Segment) -> Option<(String, &'a Value)
             Segment::Map { key: name } | Segment::Enum { variant: name },
         ) => {
             let keys = [Some(Value::String(name.clone())), name.parse().ok().map(Value::signed)];
-            let (key, inner) = entries
-                .iter()
-                .find(|(key, _)| keys.iter().flatten().any(|it| it == key))?;
+            let is_named = |key: &Value| keys.iter().flatten().any(|it| it == key);
+            let (key, inner) = entries.iter().find(|(key, _)| is_named(key))?;
             Some((value.path_to(key), inner))
         }
         _ => None,

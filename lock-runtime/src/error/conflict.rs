@@ -22,12 +22,8 @@ pub struct ConflictCause {
 impl ConflictCause {
     pub(super) fn describe(&self, key: &Key, waited: Duration, holder: Option<&Holder>) -> String {
         let key = key.escaped();
-        let mut held: Vec<_> = self
-            .held
-            .iter()
-            .take(MAX_NAMED_KEYS)
-            .map(|key| format!("`{}`", key.escaped()))
-            .collect();
+        let named = self.held.iter().take(MAX_NAMED_KEYS);
+        let mut held: Vec<_> = named.map(|key| format!("`{}`", key.escaped())).collect();
         if self.held.len() > MAX_NAMED_KEYS {
             held.push("…".to_owned());
         }

@@ -1,6 +1,5 @@
 //! A call of a function with `on_conflict = "queue"`: it either runs the body or enqueues a job.
 
-use std::future::Future;
 use std::ops::{Deref, DerefMut};
 
 use futures_util::future::OptionFuture;

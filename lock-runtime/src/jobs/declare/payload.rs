@@ -83,11 +83,8 @@ impl Payload {
 /// Sorts the entries of all objects in `json`, because equal hash maps iterate in different orders.
 fn with_sorted_objects(json: &str) -> String {
     if let Ok(fields) = serde_json::from_str::<Fields>(json) {
-        object(
-            fields
-                .iter()
-                .map(|(name, value)| (&**name, with_sorted_objects(value.get()))),
-        )
+        let values = fields.values().map(|value| with_sorted_objects(value.get()));
+        object(fields.keys().map(String::as_str).zip(values))
     } else if let Ok(items) = serde_json::from_str::<Vec<&RawValue>>(json) {
         let items: Vec<_> = items.iter().map(|item| with_sorted_objects(item.get())).collect();
         format!("[{}]", items.join(","))

@@ -3,7 +3,6 @@
 
 use std::any::{Any, TypeId, type_name};
 use std::collections::{BTreeMap, HashSet};
-use std::future::Future;
 use std::marker::PhantomData;
 use std::panic::Location;
 use std::pin::Pin;

@@ -37,10 +37,7 @@ impl WorkerState {
     }
 
     fn exactly<T: Any + ?Sized>(&self) -> Option<&T> {
-        self.0
-            .get(&TypeId::of::<T>())?
-            .boxed
-            .downcast_ref::<Box<T>>()
-            .map(Box::as_ref)
+        let value = self.0.get(&TypeId::of::<T>())?;
+        value.boxed.downcast_ref::<Box<T>>().map(Box::as_ref)
     }
 }

@@ -190,10 +190,8 @@ impl Queue {
     fn capture(&self, method: &'static str, call: impl Future) -> Result<CapturedCall, LockError> {
         let mut call = capture(method, call, Some(&self.manager.0.context))?;
         self.manager.0.context.add_namespace(&mut call.key)?;
-        if call
-            .manager
-            .as_ref()
-            .is_some_and(|own| !Arc::ptr_eq(&own.0, &self.manager.0))
+        if let Some(own) = &call.manager
+            && !Arc::ptr_eq(&own.0, &self.manager.0)
         {
             let reason = "the function's `manager` is not the manager of this queue; use that manager's `queue()`";
             return Err(LockError::invalid_option(Some(&call.key), "manager", reason));

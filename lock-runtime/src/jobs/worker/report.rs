@@ -51,9 +51,8 @@ impl Recorder {
         match result {
             JobResult::Done => self.report.done += 1,
             JobResult::Retry { error, .. } | JobResult::Dead { error, .. } => {
-                self.report
-                    .failures
-                    .push(Failure::new(job.id, &job.group, &job.payload, error));
+                let failure = Failure::new(job.id, &job.group, &job.payload, error);
+                self.report.failures.push(failure);
             }
             JobResult::Postponed { error: Some(error), .. } | JobResult::Unsupported { error, .. } => {
                 self.record_not_run(job.id, &job.group, &job.payload, error);
