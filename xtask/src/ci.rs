@@ -35,6 +35,7 @@ const EACH_MERGE: &[Step] = &[
     ("format", format),
     ("luacheck", lua::check),
     ("clippy", clippy),
+    ("clippy as a user", |shell| clippy_with(shell, "macros,postgres,queue")),
     ("documentation", documentation),
     ("suites", test::suites),
     ("doctests", test::doctests),
@@ -212,7 +213,6 @@ fn fuzz_targets(shell: &Shell) -> Result<()> {
 fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "")?;
     clippy_with(shell, "macros,postgres")?;
-    clippy_with(shell, "macros,postgres,queue")?;
     clippy_with(shell, "macros,queue,tls-ring")?;
     clippy_with(shell, "macros,redis")?;
     clippy_with(shell, "redlock")?;

@@ -18,6 +18,7 @@ use super::client::json::{self, millis};
 use super::client::pool::Kind;
 use super::client::statements::Encoded;
 use crate::backend::BackendFuture;
+#[cfg(feature = "__admin")]
 use crate::backend::jobs::GroupPage;
 #[cfg(feature = "__admin")]
 use crate::backend::jobs::waiting::WaitingPage;
@@ -25,7 +26,6 @@ use crate::backend::jobs::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobBackend, JobCounts, JobRecord, JobState, LeaseJobsRequest,
     LeasedJobs, NewJob, SettleReply, Settlement,
 };
-#[cfg(feature = "__admin")]
 use crate::backend::schema_name::SchemaName;
 
 type Reply<T> = BackendFuture<'static, T>;
