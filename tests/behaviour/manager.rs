@@ -202,6 +202,7 @@ fn namespace_with_stray_character_is_refused() {
         ("sh\u{1b}op:", "control character"),
         ("shop: # as in the service", r#"write "shop:""#),
         ("\"shop:\"\u{a0} #", r#"write "shop:""#),
+        ("shop:\t# prod", "has a comment"),
         ("shop: ", r#"write "shop:""#),
         ("\u{a0}shop:", r#"write "shop:""#),
         ("\u{feff}shop:", r#"write "shop:""#),

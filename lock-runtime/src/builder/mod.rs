@@ -490,8 +490,8 @@ impl LockManagerBuilder {
     ///
     /// The empty namespace is allowed. Use it to share locks with clients that follow the lock
     /// pattern in the Redis documentation. If the namespace contains `{`, it must contain a
-    /// complete Redis Cluster hash tag, as in `{shop}:`. It must have no control character, and no
-    /// white space or quote at either end.
+    /// complete Redis Cluster hash tag, as in `{shop}:`. It must have no control character, no
+    /// white space or quote at either end, and no white space before `#`.
     ///
     /// ```
     /// use lock_runtime::LockManager;

@@ -5,6 +5,14 @@
 /// A stray character is not removed, because a process that has kept it uses other locks. Only the
 /// operator knows whether such a process still runs.
 pub(super) fn check(namespace: &str) -> Result<(), String> {
+    let mut before_hashes = namespace.match_indices('#').map(|(at, _)| &namespace[..at]);
+    if let Some(value) = before_hashes.find(|value| value.ends_with(char::is_whitespace)) {
+        return Err(format!(
+            "the namespace {namespace:?} has a comment, which Docker and systemd do not remove; move that to a line \
+             of its own, and write {:?}",
+            value.trim_matches(is_stray)
+        ));
+    }
     if namespace.contains(char::is_control) {
         return Err(format!(
             "the namespace {namespace:?} has a control character; remove it, and if it comes from a file such as \
@@ -14,14 +22,6 @@ pub(super) fn check(namespace: &str) -> Result<(), String> {
     if namespace.contains(char::REPLACEMENT_CHARACTER) {
         return Err(format!(
             "the namespace {namespace:?} was not UTF-8; if it comes from a file such as `.env`, save that file as UTF-8"
-        ));
-    }
-    let mut before_hashes = namespace.match_indices('#').map(|(at, _)| &namespace[..at]);
-    if let Some(value) = before_hashes.find(|value| value.ends_with(char::is_whitespace)) {
-        return Err(format!(
-            "the namespace {namespace:?} has a comment, which Docker and systemd do not remove; move that to a line \
-             of its own, and write {:?}",
-            value.trim_matches(is_stray)
         ));
     }
     if namespace.starts_with(is_stray) || namespace.ends_with(is_stray) {

@@ -116,7 +116,7 @@ fn ambiguity(fields: &[&str]) -> Option<&'static str> {
     // Such a space turns five fields into six, and so hours into minutes.
     let separators = ['/', ',', '-'];
     if fields.iter().any(|field| field.trim_matches(separators) != *field) {
-        return Some("has a field that begins or ends with `/`, `,` or `-`; write each without spaces, as in `*/6`");
+        return Some("has a field that begins or ends with `/`, `,` or `-`; write each whole, as in `0 */6 * * *`");
     }
     let (second, [minute, hour, day, month, weekday]) = match *fields {
         [minute, hour, day, month, weekday] => (None, [minute, hour, day, month, weekday]),
@@ -336,8 +336,8 @@ mod tests {
             ("Temporal", "0 9 * * MON 2027", "names"),
             ("Debian", "0 9 * * 1-5 /usr/bin/report", "`30 6 * * MON-FRI`"),
             ("the crate cron", "0 0 9 * * Monday", "three-letter names"),
-            ("a typo", "0 * /6 * * *", "`*/6`"),
-            ("a typo", "0 0 /6 * * *", "`*/6`"),
+            ("a typo", "0 * /6 * * *", "`0 */6 * * *`"),
+            ("a typo", "0 0 /6 * * *", "`0 */6 * * *`"),
             ("a typo", "0 */ 6 * * *", "write"),
             ("a typo", "0 1, 13 * * *", "write"),
             ("a typo", "0 1 ,13 * * *", "write"),

@@ -147,6 +147,11 @@ fn replace_valkey(url: &str) -> Cow<'_, str> {
 }
 
 fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
+    // Docker and systemd pass on what a shell would remove from a line of a settings file.
+    if url.starts_with(['"', '\'']) || url.contains(" #") || url.contains("\t#") {
+        let reason = "it has quotes around it, or a comment after it; remove them";
+        return Err(invalid("URL", reason));
+    }
     // If the text before `://` contains `=` or `@`, it may include a password, as in
     // `password=… host=tcp://…`. Report the scheme as missing, because the error for an unknown
     // scheme would quote that text.
