@@ -169,6 +169,26 @@ async fn schema_with_other_objects_is_refused_and_left_unchanged() {
 }
 
 #[tokio::test]
+async fn schema_with_name_of_role_hides_no_table() {
+    let database = TestDatabase::new();
+    database.sql("CREATE TABLE public.job (id int); GRANT SELECT ON public.job TO shop");
+    let error = connect(&database.url(), "shop").await.unwrap_err();
+    assert_says(&error, "would hide your table `job`");
+    assert_eq!(database.sql("SELECT to_regnamespace('shop')"), "");
+    let advised = format!("{}{}", database.url(), printed(&error, "?lock_schema"));
+    LockManager::connect(advised).await.unwrap();
+    database.sql("DROP TABLE public.job");
+    connect(&database.url(), "shop").await.unwrap();
+}
+
+#[tokio::test]
+async fn open_migration_of_one_schema_does_not_hold_up_another() {
+    let database = TestDatabase::new();
+    let _migration = session(&database.url(), &format!("BEGIN; {}", schema("billing").unwrap())).await;
+    connect(&database.url(), "orders").await.unwrap();
+}
+
+#[tokio::test]
 async fn errors_say_what_to_run_for_the_users_schema() {
     let server = PostgresServer::start();
     server.sql("CREATE ROLE limited LOGIN");

@@ -236,7 +236,8 @@ impl LockManagerBuilder {
     ///
     /// Managers with different schemas share nothing, so **they do not exclude each other**. The
     /// schema must have no objects of yours. Its name has up to 63 lower-case ASCII letters, digits
-    /// and underscores. It must not be `public`, or begin with `pg_` or a digit.
+    /// and underscores. It must not be `public`, or begin with `pg_` or a digit. Avoid the name of
+    /// a role, because PostgreSQL searches that schema first for the role's own tables.
     ///
     /// ```
     /// use lock_runtime::LockManager;

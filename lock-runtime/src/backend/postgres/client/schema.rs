@@ -16,7 +16,7 @@ use crate::backend::postgres::schema::SCHEMA;
 use crate::backend::{BackendError, BackendErrorKind, BackendResult, Cause};
 
 pub(super) const CURRENT: Schema<'static> = Schema {
-    version: 43,
+    version: 44,
     sql: SCHEMA,
 };
 
@@ -197,7 +197,8 @@ impl Schema<'_> {
         // No BEGIN is needed, because statements sent in one message run in one transaction.
         // Check the version again under the lock that `SCHEMA` takes. Otherwise all replicas that
         // start together would install the schema in turn, and the last ones would time out.
-        let try_lock = format!("pg_try_advisory_xact_lock({INSTALL_LOCK_CLASS}, 0)");
+        let key = "coalesce(hashtext(nullif('distributed_lock', 'distributed' || '_lock')), 0)";
+        let try_lock = format!("pg_try_advisory_xact_lock({INSTALL_LOCK_CLASS}, {key})");
         let missing = format!(
             "SELECT FROM ({}) missing (name) WHERE name !~ '({})$'",
             self.select_missing(),

@@ -22,8 +22,9 @@ DECLARE
   command text;
 BEGIN <<attempts>> LOOP BEGIN
 
--- Serializes application instances that start at the same time.
-PERFORM pg_advisory_xact_lock(install_lock_class, 0);
+-- Serializes application instances that start at the same time. The default name has the key 0.
+PERFORM pg_advisory_xact_lock(install_lock_class,
+  coalesce(hashtext(nullif('distributed_lock', 'distributed' || '_lock')), 0));
 -- All requests for a table queue up behind a statement that waits to alter it. So wait for less
 -- than the `lock_timeout` of `renew`.
 SET LOCAL lock_timeout = '50ms';
