@@ -10,6 +10,7 @@ pub(crate) struct BootInstant(u64);
 impl BootInstant {
     pub(crate) const NEVER: Self = Self(u64::MAX);
 
+    #[cfg(any(feature = "postgres", test))]
     pub(crate) const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }

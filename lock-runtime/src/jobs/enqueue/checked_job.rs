@@ -70,8 +70,8 @@ impl CheckedJob {
             id: random_id(),
             group: key.as_str().to_owned(),
             payload,
-            // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would stay
-            // zero when it is doubled for each retry.
+            // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would
+            // stay zero when it is doubled for each retry.
             delay: call.retry_delay.max(Duration::from_millis(1)),
             digest,
             max_attempts: function.attempts,
