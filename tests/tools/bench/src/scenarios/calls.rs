@@ -12,13 +12,15 @@ use crate::report::{Failures, Scenario};
 use crate::server::Server;
 
 const OURS: &str = "ours";
+const OTHER_SCHEMA: &str = "another schema";
 
 /// The name, the function, the number of processes, the tasks in each, and the round-trip time in
 /// milliseconds.
 type Case = (&'static str, Call, u32, u32, u64);
 
-const CASES: [Case; 17] = [
+const CASES: [Case; 19] = [
     ("retry", Call::OneKey, 1, 1, 20),
+    ("replace", Call::Replace, 1, 1, 20),
     ("run", Call::Run, 1, 1, 20),
     ("guard", Call::Guard, 1, 1, 20),
     ("long-key", Call::LongKey, 1, 1, 20),
@@ -31,6 +33,7 @@ const CASES: [Case; 17] = [
     ("fail", Call::OwnKey, 1, 1, 20),
     ("skip", Call::Skip, 1, 1, 20),
     ("load-own-keys", Call::Retry, 1, 64, 1),
+    ("load-replace", Call::Replace, 1, 64, 1),
     ("load-two-keys", Call::TwoKeys, 1, 64, 1),
     ("load-one-key", Call::OneKey, 1, 64, 40),
     ("load-processes", Call::OneKey, 4, 16, 40),
@@ -48,7 +51,7 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
         } else {
             Vec::new()
         };
-        compare(bench, scenario, peers, |variant| {
+        compare(bench, scenario, case, peers, |variant| {
             measure(bench, variant, case, &Server::redis())
         })?;
     }
@@ -61,9 +64,13 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
         if !bench.wants(&scenario.name) {
             continue;
         }
+        let others = match name {
+            "retry" | "load-own-keys" => vec![OTHER_SCHEMA],
+            _ => Vec::new(),
+        };
         let servers = [(); 2].map(|()| LazyCell::new(Server::postgres));
-        compare(bench, scenario, Vec::new(), |variant| {
-            measure(bench, variant, case, &servers[usize::from(variant == OURS)])
+        compare(bench, scenario, case, others, |variant| {
+            measure(bench, variant, case, &servers[usize::from(variant == BASELINE)])
         })?;
     }
     Ok(())
@@ -73,10 +80,15 @@ fn rtt(bench: &Bench, (.., milliseconds): Case) -> Duration {
     bench.rtt().unwrap_or(Duration::from_millis(milliseconds))
 }
 
+/// A baseline is built without `"replace"`, which it may lack.
+fn baseline(bench: &Bench, (_, call, ..): Case) -> Option<&str> {
+    bench.baseline().filter(|_| call != Call::Replace)
+}
+
 fn scenario(bench: &Bench, name: &str, case @ (_, _, processes, tasks, _): Case) -> Scenario {
     let rtt = rtt(bench, case);
     let mut scenario = Scenario::new(name, &format!("{processes} × {tasks} tasks at {rtt:?}"));
-    if let Some(revision) = bench.baseline() {
+    if let Some(revision) = baseline(bench, case) {
         scenario = scenario.base(BASELINE).note(format!("The baseline is {revision}."));
     }
     if tasks == 1 {
@@ -88,11 +100,12 @@ fn scenario(bench: &Bench, name: &str, case @ (_, _, processes, tasks, _): Case)
 fn compare(
     bench: &Bench,
     mut scenario: Scenario,
+    case: Case,
     mut variants: Vec<&'static str>,
     run: impl FnMut(&'static str) -> Result<Measured>,
 ) -> Result<()> {
     variants.push(OURS);
-    variants.extend(bench.baseline().map(|_| BASELINE));
+    variants.extend(baseline(bench, case).map(|_| BASELINE));
     bench.rounds(&mut scenario, bench.size(3, 2), &variants, run);
     bench.finish(scenario)
 }
@@ -100,8 +113,13 @@ fn compare(
 fn measure(bench: &Bench, variant: &str, case: Case, server: &Server) -> Result<Measured> {
     let route = server.route(rtt(bench, case))?;
     let (_, call, processes, tasks, _) = case;
+    let query = if variant == OTHER_SCHEMA {
+        "?lock_schema=shop_locks"
+    } else {
+        ""
+    };
     let plan = Plan {
-        url: route.url.clone(),
+        url: format!("{}{query}", route.url),
         namespace: calls::new_namespace(),
         call,
         tasks,

@@ -83,6 +83,14 @@ async fn long_key(key: &str) -> Result<(), LockError> {
     Ok(())
 }
 
+#[cfg_attr(
+    feature = "replace",
+    distributed_lock(key = "own:<id>", ttl = "10s", on_conflict = "replace")
+)]
+async fn replace(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
 fn request(id: u64) -> LockRequest {
     LOCKS.wait().lock(format!("own:{id}")).wait(Duration::from_secs(10))
 }
@@ -139,6 +147,7 @@ async fn make_call(call: Call, id: u64) -> Result<(), LockError> {
     match call {
         Call::OwnKey => own_key(id).await,
         Call::Retry => retry(id).await,
+        Call::Replace => replace(id).await,
         Call::Run => request(id).run(async {}).await,
         Call::Guard => request(id).acquire().await?.release().await,
         Call::LongKey => long_key(&format!("{id:0>1000}")).await,

@@ -32,6 +32,8 @@ pub(crate) enum Call {
     LongKey,
     /// As `Once`, with a result of 100 kB.
     LargeOnce,
+    /// Each caller has its own key, with `"replace"`.
+    Replace,
     /// All callers want one key.
     OneKey,
     /// Each caller takes one of the 100 permits of its own key.
