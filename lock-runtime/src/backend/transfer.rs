@@ -7,8 +7,9 @@ use std::time::Duration;
 const LARGE_BYTES: usize = 32 * 1024;
 
 /// The slowest link that the library is designed for has 4 Mbit/s, or 2 µs for a byte. A transfer
-/// shares it with other requests, and on PostgreSQL its JSON is escaped once more.
-const TIME_PER_BYTE: Duration = Duration::from_micros(5);
+/// may get only a quarter of it, beside the connections to three nodes of a cluster. On PostgreSQL
+/// it gets half, but its JSON is escaped once more.
+const TIME_PER_BYTE: Duration = Duration::from_micros(8);
 
 /// A reply counts as arriving if this many bytes have come since the last look. The slowest link
 /// brings them in a third of the shortest stall timeout.

@@ -304,7 +304,7 @@ mod tests {
     async fn request_without_answer_holds_up_others_only_for_its_time_on_the_link() {
         let patient = |_, transfer: &mut Transfer| transfer.patience = Duration::from_secs(30);
         let ends = ends_with(&[(BATCH, None), (BATCH, Some(100))], patient).await;
-        assert_eq!(ends, [(30_000, true), (3_400, true)]);
+        assert_eq!(ends, [(30_000, true), (4_900, true)]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -323,7 +323,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_transfers_give_up_together() {
         let ends = ends(&[(BATCH, None); 100]).await;
-        assert_eq!(ends[..2], [(4_600, true), (6_600, true)]);
-        assert_eq!(ends[2..], [(4_600, false); 98]);
+        assert_eq!(ends[..2], [(6_100, true), (9_700, true)]);
+        assert_eq!(ends[2..], [(6_100, false); 98]);
     }
 }
