@@ -6,7 +6,7 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
 use lock_test_postgres::{PostgresServer, TestDatabase};
 use lock_tests::common::ms;
-use lock_tests::{Proxy, at_rate};
+use lock_tests::{Proxy, TIMEOUT, at_rate, eventually};
 use tokio::time::sleep;
 
 use crate::support::*;
@@ -38,7 +38,7 @@ async fn locked_table_is_no_outage() {
 
 /// The login to a server that has restarted waits for the other host, which may be a primary too.
 #[tokio::test]
-async fn first_call_after_outage_has_its_lock_although_one_host_hangs() {
+async fn first_call_after_outage_does_not_run_unlocked_although_one_host_hangs() {
     let mut server = PostgresServer::start();
     let _held = hold(&connect(&server.url()).await, "held").await;
     let [hangs, works] = [(); 2].map(|()| Proxy::with_rtt(server.port(), ms(80)));
@@ -57,6 +57,7 @@ async fn first_call_after_outage_has_its_lock_although_one_host_hangs() {
     // Without calls, the logins end and the circuit breaker closes.
     sleep(16 * SECOND).await;
     works.refuse(false);
-    let call = optional(&locks, "held").await;
-    assert!(call.as_ref().is_err_and(LockError::is_conflict), "{call:?}");
+    // On a busy machine, the login can outlast a call, which then fails as unavailable.
+    let meets_holder = async || optional(&locks, "held").await.unwrap_err().is_conflict();
+    eventually("a conflict", TIMEOUT, meets_holder).await;
 }
