@@ -48,7 +48,7 @@ fn shell(line: &str, variables: [(&str, &str); 2]) -> Result<(), String> {
     shell
         .env_clear()
         .env("PATH", std::path::Path::new(&psql).parent().unwrap());
-    let output = shell.envs(variables).args(["-c", line]).output().unwrap();
+    let output = shell.envs(variables).args(["-c", &in_schema(line)]).output().unwrap();
     if output.status.success() && output.stderr.is_empty() {
         Ok(())
     } else {

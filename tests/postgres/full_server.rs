@@ -12,7 +12,8 @@ use tokio::time::sleep;
 
 use crate::support::*;
 
-const LOCK_QUEUE: &str = "BEGIN; SELECT pg_advisory_xact_lock(1819239275, hashtext('jobs lock:'))";
+const LOCK_QUEUE: &str =
+    "BEGIN; SELECT pg_advisory_xact_lock(distributed_lock.name_lock_class(), hashtext('jobs lock:'))";
 
 #[distributed_lock(key = "nap", on_conflict = "queue", attempts = 1)]
 async fn nap(seconds: u32) -> Result<(), LockError> {

@@ -115,8 +115,11 @@ async fn plans_for_empty_tables_read_neither_results_nor_dead_letters() {
         "distributed_lock.job_job_group_is_first_position_stored_at_idx",
     );
     let blocks = format!("SELECT pg_stat_get_xact_blocks_fetched('{index}'::regclass)");
-    planned.batch_execute(&format!("BEGIN; {}", cancel(&id))).await.unwrap();
-    let blocks: i64 = planned.query_one(&blocks, &[]).await.unwrap().get(0);
+    planned
+        .batch_execute(&in_schema(&format!("BEGIN; {}", cancel(&id))))
+        .await
+        .unwrap();
+    let blocks: i64 = planned.query_one(&in_schema(&blocks), &[]).await.unwrap().get(0);
     assert!((1..30).contains(&blocks), "{blocks}");
 }
 
@@ -200,7 +203,7 @@ async fn list_of_waiting_jobs_reads_each_of_them_once() {
     assert_eq!(listed, 5_000);
     let read = "SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid))::bigint FROM pg_index
         WHERE indrelid = 'distributed_lock.job'::regclass";
-    let read: i64 = client.query_one(read, &[]).await.unwrap().get(0);
+    let read: i64 = client.query_one(&in_schema(read), &[]).await.unwrap().get(0);
     assert!((5_000..5_100).contains(&read), "{read}");
 }
 

@@ -72,7 +72,12 @@ async fn use_everything(url: &str) {
     let application = session(url, "").await;
     let records = "SELECT count(*) FROM distributed_lock.expiring_value WHERE key LIKE '%report%'";
     let recorded = eventually("the schedule's record", TIMEOUT, async || {
-        application.query_one(records, &[]).await.unwrap().get::<_, i64>(0) > 0
+        application
+            .query_one(&in_schema(records), &[])
+            .await
+            .unwrap()
+            .get::<_, i64>(0)
+            > 0
     });
     let schedule = locks.schedule("report").every(SECOND, async |_| Ok::<_, LockError>(()));
     poll_until(&mut Box::pin(schedule), recorded).await;
@@ -160,7 +165,7 @@ async fn each_privilege_is_either_demanded_or_not_needed_for_locks() {
     use_lock(&connect(&url).await).await;
     let sweep = r#"CALL distributed_lock.run('[{"do": "sweep", "from": "-infinity"}]', 7)"#;
     session(&url, sweep).await;
-    assert!(demanded.contains(&"UPDATE ON distributed_lock.fence"));
+    assert!(demanded.contains(&&*in_schema("UPDATE ON distributed_lock.fence")));
     assert!(demanded.contains(&"SELECT ON pg_locks"));
     assert!(
         !demanded.iter().any(|privilege| privilege.contains(".job")),

@@ -55,13 +55,19 @@ async fn pay(locks: &LockManager, receipt: u32) -> Result<u32, LockError> {
 async fn script_restores_each_object_with_its_owner_and_permissions() {
     let server = PostgresServer::start();
     let superuser = session(&server.url().replace("shop@", "postgres@"), "CREATE ROLE limited").await;
-    let catalog = async || superuser.query_one(CATALOG, &[]).await.unwrap().get::<_, String>(0);
+    let catalog = async || {
+        superuser
+            .query_one(&in_schema(CATALOG), &[])
+            .await
+            .unwrap()
+            .get::<_, String>(0)
+    };
     session(&server.url(), SCHEMA).await;
     let drops = server.sql(DROPS);
     assert!(drops.lines().count() > 100, "{drops}");
     let hardening = grants_from_guide() + "REVOKE ALL ON ALL ROUTINES IN SCHEMA distributed_lock FROM PUBLIC";
     for permissions in ["", &hardening] {
-        superuser.batch_execute(permissions).await.unwrap();
+        superuser.batch_execute(&in_schema(permissions)).await.unwrap();
         let fresh = catalog().await;
         for drop in drops.lines() {
             superuser

@@ -23,7 +23,7 @@ async fn pay(
     transaction.batch_execute("BEGIN").await.unwrap();
     run_tie(transaction, &tie).await.unwrap();
     run_tie(transaction, &tie.with_result(&RECEIPT)?).await.unwrap();
-    transaction.batch_execute(then).await.unwrap();
+    transaction.batch_execute(&in_schema(then)).await.unwrap();
     returned.ok_or(Failed::AfterTie)
 }
 

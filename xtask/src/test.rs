@@ -283,7 +283,7 @@ pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
 /// # Errors
 /// When a program is missing, or anything fails.
 pub(crate) fn in_another_schema(shell: &Shell) -> Result<()> {
-    // These are about the default name, or about the settings that carry the other one.
+    // These are about the default name, which needs no quotes, or about the settings that carry the other one.
     let skipped = [
         ON_REDIS,
         "schema_names::",
@@ -291,6 +291,8 @@ pub(crate) fn in_another_schema(shell: &Shell) -> Result<()> {
         "page::",
         "shop::",
         "schema_is_named_by",
+        "printed_grants_are_those_of_guide",
+        "row_level_security_without_policy",
     ];
     packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, OPENSSL].concat()).provide(shell)?;
     let environment = lock_test_postgres::schema_environment("own_locks");

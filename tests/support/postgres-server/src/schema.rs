@@ -24,6 +24,10 @@ pub fn in_schema(text: &str) -> String {
     match std::env::var(VARIABLE) {
         Ok(name) => text
             .replace("distributed_lock", &name)
+            .replace(
+                "`distributed-lock schema",
+                &format!("`distributed-lock --schema {name} schema"),
+            )
             .replace("postgres::SCHEMA`", &format!("postgres::schema(\"{name}\")`")),
         Err(_) => text.to_owned(),
     }
