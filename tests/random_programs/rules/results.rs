@@ -85,8 +85,9 @@ impl History {
 
     fn loss_fits(&self, call: usize, error: &LockError) -> bool {
         let is_replaced = error.is_replaced() && self.may_be_replaced(call);
-        let is_lost = !error.is_replaced() || self.calls[call].has("reentrant");
-        if !is_replaced && !(is_lost && self.may_lose(call, key_of(error))) {
+        let is_loss = !error.is_replaced() || self.calls[call].has("reentrant");
+        let is_lost = is_loss && self.may_lose(call, key_of(error));
+        if !is_replaced && !is_lost {
             return false;
         }
         if self.direct_body(call).is_none() {
