@@ -1,3 +1,4 @@
+//! errors: 8
 use lock_runtime::{LockError, distributed_lock};
 
 #[distributed_lock(key = ["a", "b"], on_conflict = "replace")]
