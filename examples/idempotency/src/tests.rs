@@ -1,5 +1,7 @@
 //! The middleware, through the service's routes.
 
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
 use std::time::Duration;
 
 use axum::Router;
