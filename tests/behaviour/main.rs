@@ -68,7 +68,10 @@ use lock_tests::{Fixture, each_backend};
 /// modules that call this with a version of their own.
 async fn each_backend_or_store(test: impl AsyncFn(Fixture)) {
     each_backend(&test).await;
-    let folder = tempfile::tempdir().unwrap();
+    // On a busy disk, one fsync can outlast the `max_hold` of a test.
+    let folder = tempfile::tempdir_in("/dev/shm")
+        .or_else(|_| tempfile::tempdir())
+        .unwrap();
     let path = folder.path().join("locks.db");
     // One fsync for each write, instead of several.
     rusqlite::Connection::open(&path)
