@@ -434,7 +434,6 @@ impl fmt::Debug for LockManager {
 
 impl ManagerInner {
     pub(crate) fn new(context: ManagerContext, clock_source: ClockSource) -> Self {
-        #[cfg(feature = "__metrics")]
         crate::telemetry::metrics::describe();
         Self {
             context: Arc::new(context),

@@ -1,6 +1,8 @@
 //! Sends each measurement to every enabled version of the `metrics` crate. Each version has its own
 //! global recorder, so an exporter sees only what is sent to the version that it uses.
 
+#![cfg_attr(not(feature = "__metrics"), allow(unused, reason = "no version takes the values"))]
+
 use std::time::Duration;
 
 macro_rules! for_versions {
