@@ -198,7 +198,7 @@ async fn unpolled_release_does_not_block_its_key() {
     assert!(next.unwrap().is_some());
 }
 
-/// The grant arrives after the ttl, when the retries of its release have already stopped.
+/// The grant arrives after the ttl, so the retries of its release must last longer than that.
 #[tokio::test]
 async fn slow_grant_is_released_when_it_arrives() {
     let store = TestStore::default();

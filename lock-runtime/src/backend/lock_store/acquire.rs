@@ -1,8 +1,8 @@
 //! Acquires a lock in a custom store.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -12,10 +12,11 @@ use super::key_state::{KeyState, Shared};
 use super::release::Release;
 use crate::backend::outbox::{LateRequest, Target};
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released, StoredLock, deadline,
+    AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, REPLY_TIMEOUT, Released, StoredLock,
+    deadline,
 };
 use crate::background::clock::Clock;
-use crate::background::runtime::{Deadline, Elapsed};
+use crate::background::runtime::Deadline;
 use crate::health::latency::MAX_STALL_TIMEOUT;
 
 const MAX_RECENT_KEYS: usize = 256;
@@ -35,6 +36,7 @@ pub(super) async fn acquire(
     let acquire = Arc::new(Acquire {
         shared: Arc::clone(shared),
         key: shared.keys.get(claim.name()),
+        claim: claim.clone(),
         token: claim.value.text().into(),
         request: *request,
         timeout,
@@ -62,6 +64,7 @@ pub(super) async fn acquire(
 struct Acquire {
     shared: Arc<Shared>,
     key: Arc<KeyState>,
+    claim: Claim,
     token: Arc<str>,
     request: AcquireRequest,
     timeout: Duration,
@@ -82,7 +85,15 @@ impl Acquire {
         if let Some(result) = self.result_before_acquire().await? {
             return Ok(Acquired::Cached(result));
         }
-        self.shared.finish_releases(key, self.stall_timeout).await?;
+        // Each failed acquire leaves a release to retry for a whole ttl. So that those do not pile
+        // up in an outage, send no further acquire until the store has answered the last one.
+        let failed_token = key.failed_token.lock().as_ref().and_then(Weak::upgrade);
+        if let Some(token) = failed_token {
+            client
+                .call(self.timeout, client.store.release(&key.name, &token))
+                .await?;
+            *key.failed_token.lock() = None;
+        }
         let requested = self.clock.now();
         if let Some(pause) = key.turn.lock().pause_left(&self.request, requested) {
             return Ok(Acquired::refused(StoredLock::unknown(Some(pause))));
@@ -93,7 +104,6 @@ impl Acquire {
         }
         let request = client.store.try_acquire(&key.name, &self.token, self.request.ttl);
         let Some(fence) = holding_for(self.permit_timeout, permit, client.call(self.timeout, request)).await? else {
-            key.turn.lock().record_refusal();
             if self.request.queue.is_some() {
                 key.refused.notify_one();
             }
@@ -102,9 +112,9 @@ impl Acquire {
         // The previous holder may have stored its result since the first read.
         if let Some(result) = self.result().await.transpose() {
             // A failed release is retried in the background.
-            let outbox = &self.shared.outbox;
-            let send = self.begin_release().sender();
-            drop(outbox.release(AfterRelease::Nothing, self.target(), send).await);
+            let target = Target::of(&self.claim, self.request.ttl);
+            let send = self.release().sender();
+            drop(self.shared.outbox.release(AfterRelease::Nothing, target, send).await);
             return Ok(Acquired::Cached(result?));
         }
         key.turn.lock().record_grant(requested);
@@ -144,12 +154,8 @@ impl Acquire {
         Ok(result)
     }
 
-    fn begin_release(&self) -> Arc<Release> {
-        Release::begin(&self.shared, Arc::clone(&self.key), Arc::clone(&self.token))
-    }
-
-    fn target(&self) -> Target {
-        Target::anonymous(self.request.ttl)
+    fn release(&self) -> Release {
+        Release::new(&self.shared, Arc::clone(&self.key), Arc::clone(&self.token))
     }
 
     /// Returns true if, given `reply`, this acquire may hold the lock or may still get it.
@@ -190,44 +196,25 @@ impl Drop for CleanupGuard<'_> {
         if let Some(unsent) = task.take_if(|_| !acquire.is_decided.swap(true, Ordering::AcqRel)) {
             return unsent.abort();
         }
-        let release = acquire.begin_release();
-        let late = match task {
-            Some(task) => LateRequest::Before(Box::pin(release_after(task, Arc::clone(acquire), Arc::clone(&release)))),
-            None => {
-                release.record_failure();
-                LateRequest::Possible
-            }
+        let late = if let Some(task) = task {
+            LateRequest::Before(Box::pin(release_after(task, Arc::clone(acquire))))
+        } else {
+            *acquire.key.failed_token.lock() = Some(Arc::downgrade(&acquire.token));
+            LateRequest::Possible
         };
-        acquire.shared.outbox.give_up(acquire.target(), late, release.sender());
+        // The store may still grant the lock, whose ttl begins only then.
+        let target = Target::of(&acquire.claim, acquire.request.ttl + REPLY_TIMEOUT);
+        acquire.shared.outbox.give_up(target, late, acquire.release().sender());
     }
 }
 
 /// Waits for the reply to a cancelled acquire, and releases the lock if it was granted. Returns an
 /// error if the lock may still be held, so that the release is retried.
-async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Release>) -> BackendResult<Released> {
-    let shared = &acquire.shared;
-    let deadline = deadline(&shared.client.runtime, acquire.stall_timeout)?;
-    match deadline.limit(&mut task).await {
-        Ok(Ok(Ok(Acquired::Granted { .. }))) => {
-            return release.send(AfterRelease::Nothing, acquire.stall_timeout).await;
-        }
-        Ok(Ok(reply)) if !acquire.may_hold(&reply) => return Ok(Released::Missing),
-        Ok(_) => {}
-        // The reply may never come, so stop waiting. The error below makes the caller send a
-        // release now. If the acquire is granted after that, `release_late_grant` releases the lock
-        // again.
-        Err(Elapsed) => {
-            let late_release = release_late_grant(task, Arc::clone(&acquire));
-            shared.client.thread.spawn(late_release);
-        }
-    }
-    release.record_failure();
-    Err(no_reply())
-}
-
-async fn release_late_grant(task: Task, acquire: Arc<Acquire>) {
-    if let Ok(Ok(Acquired::Granted { .. })) = task.await {
-        let send = acquire.begin_release().sender();
-        acquire.shared.outbox.give_up(acquire.target(), LateRequest::None, send);
+async fn release_after(task: Task, acquire: Arc<Acquire>) -> BackendResult<Released> {
+    let timeout = acquire.stall_timeout;
+    match deadline(&acquire.shared.client.runtime, timeout)?.limit(task).await {
+        Ok(Ok(Ok(Acquired::Granted { .. }))) => acquire.release().send(AfterRelease::Nothing, timeout).await,
+        Ok(Ok(reply)) if !acquire.may_hold(&reply) => Ok(Released::Missing),
+        Ok(_) | Err(_) => Err(no_reply()),
     }
 }

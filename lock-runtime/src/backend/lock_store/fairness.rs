@@ -24,7 +24,7 @@ pub(super) struct Turn {
     ends: Option<BootInstant>,
     /// True if this process got the lock several times in a row.
     is_series: bool,
-    /// This process's last release. The next grant or refusal clears it.
+    /// This process's last release. The next grant clears it.
     release: Option<LastRelease>,
     /// True if the store is known to report releases.
     pub(super) is_notified: bool,
@@ -62,11 +62,8 @@ impl Turn {
         }
     }
 
-    /// Records that another process has the lock, which ends this process's turn.
-    pub(super) fn record_refusal(&mut self) {
-        self.release = None;
-    }
-
+    /// Call this when a release begins, because the next acquire does not wait for it. Call it
+    /// again after the reply, because other processes could not acquire the lock earlier.
     pub(super) fn record_release(&mut self, latency: Duration, at: BootInstant) {
         let pause = latency + if self.is_notified { PAUSE } else { PAUSE_FOR_POLLERS };
         self.release = Some(LastRelease { at, pause });

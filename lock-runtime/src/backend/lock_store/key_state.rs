@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore};
 
 use super::client::Client;
 use super::fairness::Turn;
@@ -37,8 +37,7 @@ impl KeyStates {
         let state = Arc::new(KeyState {
             name: name.into(),
             all: self.clone(),
-            finishing: tokio::sync::Mutex::default(),
-            releases: Mutex::default(),
+            failed_token: Mutex::default(),
             waiters: Arc::default(),
             refused: Notify::new(),
             watchers: Mutex::default(),
@@ -53,11 +52,8 @@ impl KeyStates {
 pub(super) struct KeyState {
     pub(super) name: Arc<str>,
     all: KeyStates,
-    /// Held while an acquire waits for `releases`, so that only one acquire resends a failed
-    /// release.
-    pub(super) finishing: tokio::sync::Mutex<()>,
-    /// The owner tokens that this manager has given up, but that may still hold the lock.
-    releases: Mutex<Vec<PendingRelease>>,
+    /// The owner token of the last acquire that has failed, while the outbox retries its release.
+    pub(super) failed_token: Mutex<Option<Weak<str>>>,
     pub(super) waiters: Arc<Notifier>,
     /// Notified when a waiter finds the lock held. The task in `watch.rs` then watches for the
     /// release.
@@ -78,53 +74,12 @@ pub(super) struct Watchers {
     pub(super) has_task: bool,
 }
 
-#[derive(Clone)]
-pub(super) struct PendingRelease {
-    pub(super) token: Arc<str>,
-    /// The channel is closed when the retries have ended.
-    pub(super) state: watch::Receiver<ReleaseState>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReleaseState {
-    InFlight,
-    /// The release, or the acquire before it, has failed, so the token may still hold the lock.
-    Failed,
-    Confirmed,
-}
-
 impl KeyState {
     pub(super) fn result_read(&self) -> Arc<ResultRead> {
         let mut shared = self.result_read.lock();
         let read = shared.upgrade().unwrap_or_default();
         *shared = Arc::downgrade(&read);
         read
-    }
-
-    /// Records that `token` is being released. Report the progress through the returned sender.
-    pub(super) fn begin_release(&self, token: &Arc<str>) -> watch::Sender<ReleaseState> {
-        let (sender, state) = watch::channel(ReleaseState::InFlight);
-        let mut releases = self.releases.lock();
-        releases.retain(PendingRelease::is_pending);
-        let token = Arc::clone(token);
-        releases.push(PendingRelease { token, state });
-        sender
-    }
-
-    pub(super) fn pending_releases(&self) -> Vec<PendingRelease> {
-        let mut releases = self.releases.lock();
-        releases.retain(PendingRelease::is_pending);
-        releases.clone()
-    }
-
-    pub(super) fn confirm_release(&self, token: &str) {
-        self.releases.lock().retain(|release| &*release.token != token);
-    }
-}
-
-impl PendingRelease {
-    fn is_pending(&self) -> bool {
-        self.state.has_changed().is_ok() && *self.state.borrow() != ReleaseState::Confirmed
     }
 }
 

@@ -145,12 +145,12 @@ impl Backend for LockStoreBackend {
     }
 
     fn release<'a>(&'a self, claim: &'a Claim, request: super::Release, ttl: Duration) -> BackendFuture<'a, Released> {
-        let release = Release::begin(&self.0, self.0.keys.get(claim.name()), claim.value.text().into());
-        Box::pin(
-            self.0
-                .outbox
-                .release(request.after, Target::anonymous(ttl), release.sender()),
-        )
+        let release = Release::new(&self.0, self.0.keys.get(claim.name()), claim.value.text().into());
+        if request.after == AfterRelease::Nothing {
+            release.record_for_fairness();
+        }
+        let target = Target::of(claim, ttl);
+        Box::pin(self.0.outbox.release(request.after, target, release.sender()))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
@@ -192,7 +192,7 @@ impl Admin for LockStoreBackend {
             let Some(record) = record.filter(|record| only.is_none_or(|only| only == token_of(&record.token))) else {
                 return Ok(false);
             };
-            let release = Release::begin(&self.0, self.0.keys.get(name), record.token.into());
+            let release = Release::new(&self.0, self.0.keys.get(name), record.token.into());
             Ok(release.send(AfterRelease::Nothing, deadline.left()).await? == Released::Done)
         })
     }
