@@ -163,9 +163,9 @@ async fn many_ties_in_savepoints_are_found_with_few_advisory_locks() {
 }
 
 #[tokio::test]
-async fn many_refused_calls_cause_one_warning_per_transaction() {
+async fn many_refused_calls_cause_one_warning_per_function() {
     let (fixture, traces) = (Fixture::postgres().await, new_traces());
-    for round in 1..=2 {
+    for _ in 0..2 {
         let (locks, transaction) = (fixture.manager(), Transaction::begin(&fixture).await);
         book_or_fail(locks, &transaction).await.unwrap();
         sql(
@@ -176,7 +176,7 @@ async fn many_refused_calls_cause_one_warning_per_transaction() {
         for result in crowd.with_subscriber(traces.clone()).await {
             transaction.assert_blocks(result);
         }
-        assert_eq!(warnings(&traces).len(), round);
+        assert_eq!(warnings(&traces).len(), 1);
         transaction.commit().await;
     }
 }

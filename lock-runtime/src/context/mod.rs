@@ -22,7 +22,7 @@ use crate::background::random::random_id;
 use crate::context::outage_log::OutageLog;
 use crate::context::settings::Settings;
 use crate::context::shutdown::{Shutdown, ShutdownPhase};
-use crate::context::warnings::Warnings;
+use crate::context::warnings::{FunctionWarning, Warnings};
 use crate::error::LockError;
 use crate::health::outage::Outages;
 use crate::holder::{StoredLock, permits_of, token_of};
@@ -137,7 +137,9 @@ impl ManagerContext {
         // once, because it will not poll again after the tie's grace period.
         if let Some(tie) = &holder.tie
             && (tie.grace_left().is_none() || (options.wait.holder.is_none() && tie.owner() == &*self.owner))
-            && self.warnings.admit_tie(token_of(&tie.value), now)
+            && self
+                .warnings
+                .admit_for(FunctionWarning::BlockedByTie, options.site.function, now)
         {
             telemetry.blocked_by_tie(key, tie);
         }

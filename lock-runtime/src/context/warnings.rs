@@ -12,10 +12,8 @@ use crate::sync::Mutex;
 const BURST: u32 = 3;
 /// After a burst, one more warning is allowed per interval.
 const INTERVAL: Duration = Duration::from_secs(20);
-/// The time between two warnings about one function, or about one tied transaction.
+/// The time between two warnings about one function.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// How many tied transactions get a warning within that time.
-const MAX_LOGGED_TIES: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "some are about jobs or results"))]
@@ -40,6 +38,7 @@ pub(crate) enum Warning {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(not(feature = "queue"), allow(dead_code, reason = "some are about jobs"))]
 pub(crate) enum FunctionWarning {
+    BlockedByTie,
     Cancelled,
     Deadlock,
     LongWait,
@@ -56,8 +55,6 @@ pub(crate) struct Warnings {
     buckets: Mutex<HashMap<Warning, Bucket>>,
     /// The earliest time of each function's next warning.
     next_for_function: Mutex<HashMap<(FunctionWarning, &'static str), BootInstant>>,
-    /// When the last warning about each open tied transaction was logged, by its owner token.
-    logged_ties: Mutex<HashMap<String, BootInstant>>,
     pub(crate) late_renewals: Mutex<LogThrottle>,
     pub(super) differing_permits: Mutex<LogThrottle>,
 }
@@ -86,17 +83,6 @@ impl Warnings {
         let all = self.next_for_function.lock();
         all.get(&(kind, function))
             .is_some_and(|next| next.minus(REPEAT_INTERVAL) >= time)
-    }
-
-    /// Returns true if a warning about the tied transaction of this owner token may be logged.
-    pub(super) fn admit_tie(&self, token: &str, now: BootInstant) -> bool {
-        let mut logged = self.logged_ties.lock();
-        logged.retain(|_, at| now.since(*at) < REPEAT_INTERVAL);
-        let is_due = logged.len() < MAX_LOGGED_TIES && !logged.contains_key(token);
-        if is_due {
-            logged.insert(token.to_owned(), now);
-        }
-        is_due
     }
 
     /// Returns `None` if the warning must not be logged. Otherwise returns how many of its kind
