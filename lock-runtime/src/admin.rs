@@ -203,13 +203,6 @@ pub async fn retry_schedule(locks: &LockManager, key: Key) -> Result<bool, LockE
     locks.request(key, retry).await
 }
 
-/// Tells the workers about a change that an operator made to the queue, so that they log it.
-pub async fn announce(queue: &Queue, change: &str) -> Result<(), LockError> {
-    let change = format!("{}: {change}", queue.manager.0.context.owner);
-    let announced = queue.request(move |store, timeout| store.announce(change.clone(), timeout));
-    announced.await
-}
-
 /// Like [`Queue::cancel`], but keeps a dead letter. Returns true if the job is cancelled.
 pub async fn cancel_waiting(queue: &Queue, id: JobId) -> Result<bool, LockError> {
     let cancelled = queue.request(move |store, timeout| store.cancel_waiting(id.0, timeout));

@@ -263,21 +263,12 @@ async fn change_each(
     change: impl AsyncFn(&str, &Queue) -> Result<u64, LockError>,
 ) -> Result<Exit, CliError> {
     let mut count = 0;
-    let change_all = async {
-        for (name, queue) in queues {
-            let changed = change(name, queue).await?;
-            count += changed;
-            if changed > 0 {
-                admin::announce(queue, &format!("{changed} {done}")).await?;
+    for (name, queue) in queues {
+        count += change(name, queue).await.inspect_err(|_| {
+            if count > 0 {
+                eprintln!("at least {count} {done} before this error");
             }
-        }
-        Ok::<_, LockError>(())
-    };
-    if let Err(error) = change_all.await {
-        if count > 0 {
-            eprintln!("at least {count} {done} before this error");
-        }
-        return Err(error.into());
+        })?;
     }
     report(as_json, &json!({ "jobs": count }), &format!("{count} {done}"))?;
     Ok(if count == 0 { Exit::NothingDone } else { Exit::Success })

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
 use lock_runtime::jobs::JobId;
 use lock_runtime::{Key, LockError, LockManager, admin};
 use serde_json::Value;
@@ -25,20 +24,15 @@ pub(super) async fn release(State(site): State<Arc<Site>>, Json(target): Json<Va
     finish(&site, is_released)
 }
 
-/// Retries a dead letter. If a successful response has a text, that is a note for the operator.
-pub(super) async fn retry(State(site): State<Arc<Site>>, Json(target): Json<Value>) -> Result<Response, Refusal> {
+/// Retries a dead letter.
+pub(super) async fn retry(State(site): State<Arc<Site>>, Json(target): Json<Value>) -> Result<StatusCode, Refusal> {
     let queue = manager(&site, &target)?.queue();
     let Ok(job_id) = target["id"].as_str().unwrap_or_default().parse::<JobId>() else {
         let invalid = "the field `id` is not a valid job ID\n";
         return Err((StatusCode::BAD_REQUEST, invalid.to_owned()));
     };
     let is_retried = queue.retry(job_id).await.map_err(in_doubt)?;
-    let status = finish(&site, is_retried)?;
-    // The job runs in any case, so an error would mislead the operator.
-    Ok(match admin::announce(&queue, "1 retried").await {
-        Ok(()) => status.into_response(),
-        Err(error) => format!("The workers may not log this change: {error}\n").into_response(),
-    })
+    finish(&site, is_retried)
 }
 
 /// Returns the manager for the namespace of `target`, unless the page is read-only.

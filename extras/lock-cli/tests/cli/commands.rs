@@ -7,7 +7,6 @@ use std::time::Duration;
 use lock_runtime::{LockManager, LostReason};
 use lock_test_postgres::TestDatabase;
 use lock_tests::process::{Owned, command};
-use lock_tests::traces::Traces;
 use lock_tests::{
     Backend, Proxy, RedisServer, RedlockGroup, TIMEOUT, each_topology, eventually, eventually_blocking, spawn, within,
 };
@@ -661,24 +660,6 @@ async fn cancel_all_keeps_running_job_and_says_so() {
     assert_eq!(cancelled.output, "1 deleted\n");
     assert!(cancelled.errors.contains("they are kept"), "{cancelled:?}");
     assert!(queue.get(running).await.unwrap().is_some());
-    worker.abort();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn worker_logs_which_operator_retried_a_job() {
-    let traces = Traces::of_process();
-    let server = RedisServer::start();
-    let locks = LockManager::connect(server.url()).await.unwrap();
-    let job_id = dead_letter(&locks, 1).await;
-    let (_stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    eventually_blocking("a worker has logged it", TIMEOUT, || {
-        // Repeat the command, because the worker misses notifications until it has subscribed.
-        run(&server.url(), &["queue", "retry", &job_id.to_string()]);
-        let change = format!("alice@{host}: 1 retried");
-        !traces.events(|event| event.fields.say(&change)).is_empty()
-    });
     worker.abort();
 }
 

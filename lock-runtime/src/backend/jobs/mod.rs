@@ -569,13 +569,6 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// If the job ends or dies, the next job for the same lock can be leased at once.
     fn settle(&self, run: &Settlement, timeout: Duration) -> BackendFuture<'_, SettleReply>;
 
-    /// Tells all workers that an operator has changed the job queue, so that they can log the
-    /// change.
-    #[cfg(feature = "__admin")]
-    fn announce(&self, _change: String, _timeout: Duration) -> BackendFuture<'_, ()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
     fn count(&self, timeout: Duration) -> BackendFuture<'_, JobCounts>;
 
     /// Returns the jobs in `state`, earliest first (dead jobs: latest first). The page can be

@@ -102,12 +102,12 @@ async function change(part, { path, target, question, message }) {
   if (!confirm(`Server: ${snapshot.server}\n${question}`)) return;
   pressed.add(part);
   part.disabled = true;
-  const { text: note, error, status } = await post(path, target, 30000);
+  const { error, status } = await post(path, target, 30000);
   if (error) {
     const doubt = status ? "" : "this may have taken effect, but ";
     notify(`${part.textContent} of ${part.parentElement.firstChild.textContent}: ${doubt}${error}`, true);
   } else {
-    notify(note ? `${message} ${note}` : message, false);
+    notify(message, false);
   }
   await refresh();
   pressed.delete(part);

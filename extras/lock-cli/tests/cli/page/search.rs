@@ -208,7 +208,7 @@ async fn snapshot_covers_all_nodes_of_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retry_is_no_failure_if_only_its_announcement_fails() {
+async fn retry_needs_no_permission_for_channels() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     dead_letter(&locks, 7).await;
@@ -226,7 +226,7 @@ async fn retry_is_no_failure_if_only_its_announcement_fails() {
     let target = &snapshot(&served, "")["dead_letters"][0]["target"];
     let (status, answer) = post_json(&served, "retry", target);
     assert_eq!(locks.queue().counts().await.unwrap().due, 1, "{answer}");
-    assert!(status == 200 && answer.contains("may not log"), "{answer}");
+    assert_eq!(status, 204, "{answer}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

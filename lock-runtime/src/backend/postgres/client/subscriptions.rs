@@ -70,7 +70,7 @@ impl Subscriptions {
     }
 
     /// Handles a message of the form `[topic, note]` by waking the topic's subscribers. A waiter's
-    /// note is a grant. Any other note says how an operator changed queued jobs.
+    /// note is a grant. Any other note is ignored.
     pub(super) fn deliver(&self, message: Value) {
         // A later version may send more than a name and a note.
         let parts: Vec<serde_json::Value> = json::decode(message).unwrap_or_default();
@@ -78,10 +78,10 @@ impl Subscriptions {
         let Some(topic) = self.find(name) else {
             return;
         };
-        match parts.get(1).and_then(|note| note.as_str()) {
-            Some(grant) if name.starts_with(WAITER) => *topic.grant.lock() = parse_grant(grant),
-            Some(change) => tracing::info!(%change, "an operator changed queued jobs"),
-            None => {}
+        if name.starts_with(WAITER)
+            && let Some(grant) = parts.get(1).and_then(|note| note.as_str())
+        {
+            *topic.grant.lock() = parse_grant(grant);
         }
         topic.notify();
     }

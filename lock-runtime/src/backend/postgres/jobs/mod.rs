@@ -167,11 +167,6 @@ impl JobBackend for PostgresJobBackend {
         })
     }
 
-    #[cfg(feature = "__admin")]
-    fn announce(&self, change: String, timeout: Duration) -> Reply<()> {
-        self.query(Request::Announce { change }, timeout)
-    }
-
     fn count(&self, timeout: Duration) -> Reply<JobCounts> {
         Box::pin(self.query(Request::Count, timeout).map_ok(requests::counts))
     }

@@ -83,10 +83,6 @@ pub(super) enum Request<'a> {
         cause: &'a str,
         error: Option<&'a str>,
     },
-    #[cfg(feature = "__admin")]
-    Announce {
-        change: String,
-    },
     Count,
     ListJobs {
         state: &'static str,

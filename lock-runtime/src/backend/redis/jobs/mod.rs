@@ -224,17 +224,6 @@ impl JobBackend for RedisJobBackend {
         })
     }
 
-    #[cfg(feature = "__admin")]
-    fn announce(&self, change: String, timeout: Duration) -> BackendFuture<'_, ()> {
-        Box::pin(async move {
-            let deadline = self.queue.deadline(timeout)?;
-            let link = self.queue.servers.link(&self.queue.keys[0], &deadline).await?;
-            let publish = command(("PUBLISH", &self.queue.channel, change));
-            link.run_command(&publish, &deadline).await?;
-            Ok(())
-        })
-    }
-
     fn count(&self, timeout: Duration) -> BackendFuture<'_, JobCounts> {
         Box::pin(self.request("count", self.queue.call(&COUNT), timeout, reply::counts))
     }

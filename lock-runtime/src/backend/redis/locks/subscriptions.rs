@@ -123,11 +123,6 @@ impl Subscriptions {
                 None => tracing::debug!("a lock was granted to a call that no longer waits"),
             }
         } else {
-            // Release notifications are empty. A message with text describes an operator's change
-            // to queued jobs.
-            if !message.is_empty() {
-                tracing::info!(change = %String::from_utf8_lossy(message), "an operator changed queued jobs");
-            }
             self.notify(|channel_name, _| channel_name == name);
         }
     }
