@@ -58,7 +58,7 @@ async fn succeed(_: SystemTime) -> Result<(), Infallible> {
 
 #[tokio::test(start_paused = true)]
 async fn each_tick_succeeds_once_while_replicas_start_and_stop() {
-    let (_keeps_records, successes) = (replica_of("start-and-stop"), Successes::default());
+    let successes = Successes::default();
     let mut replicas = Vec::new();
     for _ in 0..3 {
         replicas.push(successes.replica(&replica_of("start-and-stop"), MINUTE, ms(9_000)));

@@ -107,16 +107,6 @@ const MAX_FORCED_RELEASES: usize = 100;
 const SWEEP_THRESHOLD: usize = 1_024;
 
 impl LockTable {
-    pub(super) fn after(fence: u64) -> Self {
-        let table = Self::default();
-        table.state().last_fence = fence;
-        table
-    }
-
-    pub(super) fn last_fence(&self) -> u64 {
-        self.state().last_fence
-    }
-
     fn state(&self) -> MutexGuard<'_, LockTableState> {
         self.state.lock()
     }

@@ -10,7 +10,7 @@ mod unix_time;
 
 use std::collections::HashMap;
 use std::ops::Bound;
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
@@ -26,67 +26,21 @@ use crate::sync::Mutex;
 /// The backend for `memory://` URLs. It does no I/O, so its futures are always ready.
 pub(crate) struct MemoryBackend {
     store: Arc<Store>,
-    name: Option<String>,
 }
 
-/// The lock tables of `memory://name` URLs. Managers that use the same name share one table.
-static NAMED: LazyLock<Mutex<NamedStores>> = LazyLock::new(Mutex::default);
-
-#[derive(Default)]
-struct NamedStores {
-    stores: HashMap<String, NamedStore>,
-    /// The largest fencing token of any dropped table. A new table starts above this token, so that
-    /// tokens keep increasing when a name is reused.
-    fence: u64,
-}
-
-#[derive(Default)]
-struct NamedStore {
-    store: Weak<Store>,
-    /// Keeps the table alive after its last manager is dropped, so that its jobs can wait for a
-    /// worker for as long as the process lives.
-    #[cfg(feature = "queue")]
-    kept_for_jobs: Option<Arc<Store>>,
-}
+/// The stores of `memory://name` URLs. Each lives as long as the process, so that its jobs can wait
+/// for a worker.
+static NAMED: LazyLock<Mutex<HashMap<String, Arc<Store>>>> = LazyLock::new(Mutex::default);
 
 impl MemoryBackend {
     /// Creates a backend whose locks no other manager shares.
     pub(crate) fn private() -> Self {
-        Self {
-            store: Arc::new(Store::after(0)),
-            name: None,
-        }
+        Self { store: Arc::default() }
     }
 
     pub(crate) fn named(name: &str) -> Self {
-        let mut names = NAMED.lock();
-        names.stores.retain(|_, named| named.store.strong_count() > 0);
-        let fence = names.fence;
-        let entry = names.stores.entry(name.to_owned()).or_default();
-        let store = entry.store.upgrade().unwrap_or_else(|| Arc::new(Store::after(fence)));
-        entry.store = Arc::downgrade(&store);
-        Self {
-            store,
-            name: Some(name.to_owned()),
-        }
-    }
-}
-
-impl Drop for MemoryBackend {
-    fn drop(&mut self) {
-        if self.name.is_none() {
-            return;
-        }
-        let mut names = NAMED.lock();
-        names.fence = names.fence.max(self.store.locks.last_fence());
-        #[cfg(feature = "queue")]
-        if let Some(named) = self.name.as_ref().and_then(|name| names.stores.get_mut(name)) {
-            named.kept_for_jobs = if self.store.has_jobs() {
-                Some(Arc::clone(&self.store))
-            } else {
-                None
-            };
-        }
+        let store = Arc::clone(NAMED.lock().entry(name.to_owned()).or_default());
+        Self { store }
     }
 }
 
@@ -203,21 +157,5 @@ impl crate::backend::ResultBackend for MemoryBackend {
             self.store.locks.release(claim, Release::new(after), now);
         }
         ready(Ok(is_first))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn recreated_named_table_continues_fences() {
-        let named = || MemoryBackend::named("fences");
-        let ahead = named().store.locks.last_fence() + 1;
-        drop(MemoryBackend {
-            store: Arc::new(Store::after(ahead)),
-            name: Some("fences".to_owned()),
-        });
-        assert!(named().store.locks.last_fence() >= ahead);
     }
 }

@@ -10,31 +10,17 @@ use super::locks::LockTable;
 #[cfg(feature = "queue")]
 use crate::sync::Mutex;
 
+#[derive(Default)]
 pub(super) struct Store {
     pub(super) locks: Arc<LockTable>,
     #[cfg(feature = "queue")]
     jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
 }
 
+#[cfg(feature = "queue")]
 impl Store {
-    /// Its fencing tokens are above `fence`.
-    pub(super) fn after(fence: u64) -> Self {
-        Self {
-            locks: Arc::new(LockTable::after(fence)),
-            #[cfg(feature = "queue")]
-            jobs: Mutex::default(),
-        }
-    }
-
-    #[cfg(feature = "queue")]
     pub(super) fn jobs(&self, namespace: &str) -> Arc<NamespaceJobs> {
         let mut jobs = self.jobs.lock();
         Arc::clone(jobs.entry(namespace.to_owned()).or_default())
-    }
-
-    #[cfg(feature = "queue")]
-    pub(super) fn has_jobs(&self) -> bool {
-        let jobs = self.jobs.lock();
-        jobs.values().any(|jobs| jobs.has_jobs())
     }
 }

@@ -1,6 +1,4 @@
 //! The in-process job backend.
-//!
-//! The store of a `memory://name` URL is kept as long as a manager uses it or it contains jobs.
 
 mod leases;
 mod queries;
@@ -43,12 +41,6 @@ impl Default for NamespaceJobs {
             table: Mutex::default(),
             origin: Origin::now(Clock::for_caller()),
         }
-    }
-}
-
-impl NamespaceJobs {
-    pub(super) fn has_jobs(&self) -> bool {
-        !self.table.lock().jobs.is_empty()
     }
 }
 
