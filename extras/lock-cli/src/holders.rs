@@ -1,6 +1,5 @@
 //! The `list` and `forget` commands.
 
-use std::io;
 use std::time::Duration;
 
 use lock_runtime::admin::{self, OpenTie};
@@ -8,13 +7,9 @@ use lock_runtime::{LockError, LockManager};
 use serde_json::json;
 
 use crate::held::{Held, TITLES};
-use crate::output::{Table, print_line, quoted, report};
+use crate::output::{print_line, print_table, quoted, report};
 use crate::server::Server;
 use crate::{CliError, Exit, confirm, one_namespace};
-
-/// Locks are sorted and printed in batches of this size, so that output starts before all of them
-/// are read.
-const LOCKS_PER_PART: usize = 1_000;
 
 /// Explains that `tie` keeps a lock held, and how an operator can end it.
 pub(crate) fn explain_tie(tie: &OpenTie) -> String {
@@ -36,38 +31,26 @@ pub(crate) fn sort(held: &mut [Held]) {
     });
 }
 
-fn print_sorted(held: &mut [Held], table: &mut Table<7>, as_json: bool) -> io::Result<()> {
-    sort(held);
-    if as_json {
-        held.iter().try_for_each(|held| print_line(held.json()))
-    } else {
-        table.print(held.iter().map(Held::row))
-    }
-}
-
 pub(crate) async fn list(
     server: &Server,
     prefix: &str,
     older_than: Option<Duration>,
     as_json: bool,
 ) -> Result<Exit, CliError> {
-    let mut table = Table::new(TITLES);
-    let (mut part, mut is_empty) = (Vec::new(), true);
+    let mut locks = Vec::new();
     let listed = server.visit_held(prefix, |held| {
         if older_than.is_none_or(|limit| held.duration() > Some(limit)) {
-            part.push(held);
+            locks.push(held);
         }
-        if part.len() == LOCKS_PER_PART {
-            print_sorted(&mut part, &mut table, as_json)?;
-            part.clear();
-            is_empty = false;
-        }
-        Ok(())
     });
+    // The locks that were read before an error are printed too.
     let listed = listed.await;
-    if !part.is_empty() {
-        print_sorted(&mut part, &mut table, as_json)?;
-    } else if is_empty && listed.is_ok() && !as_json {
+    sort(&mut locks);
+    if as_json {
+        locks.iter().try_for_each(|held| print_line(held.json()))?;
+    } else if !locks.is_empty() {
+        print_table(TITLES, locks.iter().map(Held::row))?;
+    } else if listed.is_ok() {
         eprintln!("no matching lock is held {server}");
     }
     listed.map(|()| Exit::Success)

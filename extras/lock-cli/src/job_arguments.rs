@@ -5,7 +5,7 @@ use std::io;
 use lock_runtime::jobs::Job;
 use serde_json::Value;
 
-use crate::output::{Table, print_line, printable};
+use crate::output::{print_line, print_table, printable};
 
 #[derive(Debug, Default, Clone, Copy, clap::Args)]
 pub(crate) struct JobArguments {
@@ -35,6 +35,6 @@ impl JobArguments {
         }
         print_line("\nArguments:")?;
         let rows = jobs.map(|job| [job.id().to_string(), printable(job.arguments())]);
-        Table::new(["ID", "ARGUMENTS"]).print(rows)
+        print_table(["ID", "ARGUMENTS"], rows)
     }
 }

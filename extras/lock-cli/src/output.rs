@@ -16,41 +16,28 @@ pub(crate) fn report(as_json: bool, object: &Value, line: &str) -> io::Result<()
     if as_json { print_line(object) } else { print_line(line) }
 }
 
-/// A table that is printed in batches of rows. `widths` is kept between batches, so a later batch
-/// can widen a column, but never narrows it.
-pub(crate) struct Table<const N: usize> {
-    /// `None` once the titles are printed.
-    titles: Option<[String; N]>,
-    widths: [usize; N],
-}
-
-impl<const N: usize> Table<N> {
-    pub(crate) fn new(titles: [&str; N]) -> Self {
-        Self {
-            titles: Some(titles.map(str::to_owned)),
-            widths: [0; N],
+pub(crate) fn print_table<const N: usize>(
+    titles: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> io::Result<()> {
+    let rows: Vec<_> = std::iter::once(titles.map(str::to_owned)).chain(rows).collect();
+    let mut widths = [0; N];
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = (*width).max(cell.chars().count());
         }
     }
-
-    pub(crate) fn print(&mut self, rows: impl IntoIterator<Item = [String; N]>) -> io::Result<()> {
-        let rows: Vec<_> = self.titles.take().into_iter().chain(rows).collect();
-        for row in &rows {
-            for (width, cell) in self.widths.iter_mut().zip(row) {
-                *width = (*width).max(cell.chars().count());
+    let mut text = String::new();
+    for row in &rows {
+        for (index, (cell, width)) in row.iter().zip(widths).enumerate() {
+            text.push_str(cell);
+            if index + 1 < N {
+                text.extend(std::iter::repeat_n(' ', width - cell.chars().count() + 2));
             }
         }
-        let mut text = String::new();
-        for row in &rows {
-            for (index, (cell, width)) in row.iter().zip(self.widths).enumerate() {
-                text.push_str(cell);
-                if index + 1 < N {
-                    text.extend(std::iter::repeat_n(' ', width - cell.chars().count() + 2));
-                }
-            }
-            text.push('\n');
-        }
-        io::stdout().write_all(text.as_bytes())
+        text.push('\n');
     }
+    io::stdout().write_all(text.as_bytes())
 }
 
 /// Returns the height of the terminal, or `None` if stdout is not a terminal.

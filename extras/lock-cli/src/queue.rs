@@ -15,7 +15,7 @@ use crate::backlog::Backlog;
 use crate::dead_letters::DeadLetters;
 use crate::held::owner_and_others;
 use crate::job_arguments::JobArguments;
-use crate::output::{Table, age, date, duration, print_line, printable, quoted, report, time_until, timestamp};
+use crate::output::{age, date, duration, print_line, print_table, printable, quoted, report, time_until, timestamp};
 use crate::server::Server;
 use crate::{CliError, Exit, QueueChange};
 
@@ -133,7 +133,7 @@ pub(crate) async fn show(server: &Server, arguments: JobArguments, as_json: bool
     } else if counts.is_empty() {
         eprintln!("there are no jobs {server}");
     } else {
-        Table::new(COUNT_TITLES).print(counts.iter().map(counts_row))?;
+        print_table(COUNT_TITLES, counts.iter().map(counts_row))?;
         for (namespace, problem) in &jobs.problems {
             print_line(format!("\nProblem in {}: {problem}", quoted(namespace)))?;
         }
@@ -178,7 +178,7 @@ fn print_section<const N: usize>(
     }
     let omitted = count.saturating_sub(rows.len() as u64);
     print_line(format!("\n{heading}:"))?;
-    Table::new(titles).print(rows)?;
+    print_table(titles, rows)?;
     if omitted > 0 {
         print_line(format!("and {omitted} more"))?;
     }

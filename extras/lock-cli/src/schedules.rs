@@ -8,7 +8,7 @@ use lock_runtime::LockError;
 use lock_runtime::admin::{self, LastSuccess, Schedule, Search};
 use serde_json::{Value, json};
 
-use crate::output::{Table, age, date, duration, print_line, printable, quoted, report, timestamp};
+use crate::output::{age, date, duration, print_line, print_table, printable, quoted, report, timestamp};
 use crate::server::{Candidate, Found, Server};
 use crate::{CliError, Exit, one_namespace};
 
@@ -150,7 +150,7 @@ pub(crate) async fn list(server: &Server, as_json: bool) -> Result<Exit, CliErro
             "ATTEMPTS",
             "LAST ERROR",
         ];
-        Table::new(titles).print(all.iter().map(Scheduled::row))?;
+        print_table(titles, all.iter().map(Scheduled::row))?;
         for paused in all.iter().filter(|scheduled| scheduled.schedule.is_paused) {
             print_line(format!("\nProblem with {}: {PAUSED}", quoted(&paused.key)))?;
         }

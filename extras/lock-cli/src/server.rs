@@ -267,17 +267,13 @@ impl Server {
     }
 
     /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`.
-    pub(crate) async fn visit_held(
-        &self,
-        prefix: &str,
-        mut visit: impl FnMut(Held) -> Result<(), CliError>,
-    ) -> Result<(), CliError> {
+    pub(crate) async fn visit_held(&self, prefix: &str, mut visit: impl FnMut(Held)) -> Result<(), CliError> {
         if let Some(named) = &self.named {
             let mut holders = self.first.holders(prefix);
             while let Some(holder) = holders.next().await {
                 let held = Held::new(named, holder?);
                 if held.is_lock(true) {
-                    visit(held)?;
+                    visit(held);
                 }
             }
             return Ok(());
@@ -289,11 +285,7 @@ impl Server {
     ///
     /// Nested namespaces can be misreported on large servers. If the first `FIRST_KEYS` keys reveal
     /// `a:` but not `a:b:`, the locks of `a:b:` are reported under `a:`.
-    pub(crate) async fn scan(
-        &self,
-        prefix: &str,
-        visit: impl FnMut(Held) -> Result<(), CliError>,
-    ) -> Result<Found, CliError> {
+    pub(crate) async fn scan(&self, prefix: &str, visit: impl FnMut(Held)) -> Result<Found, CliError> {
         let all = self.all()?;
         let mut locks = AllLocks {
             all: &all,
@@ -325,9 +317,9 @@ impl Server {
                 page.names
                     .extract_if(.., |name| count < FIRST_KEYS || namespace_of(name, &known).is_none()),
             );
-            locks.visit(page.names, &known).await?;
+            locks.visit(page.names, &known).await;
         }
-        locks.visit(waiting, &self.with_default(&found.namespaces)).await?;
+        locks.visit(waiting, &self.with_default(&found.namespaces)).await;
         // Ignore errors in namespaces that the scan did not find. The default namespace is always
         // tried, and the database user may have no permission for it.
         let failure = found
@@ -429,8 +421,8 @@ struct AllLocks<'a, V> {
     failures: BTreeMap<String, LockError>,
 }
 
-impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
-    async fn visit(&mut self, names: Vec<String>, namespaces: &BTreeSet<String>) -> Result<(), CliError> {
+impl<V: FnMut(Held)> AllLocks<'_, V> {
+    async fn visit(&mut self, names: Vec<String>, namespaces: &BTreeSet<String>) {
         let mut by_namespace: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for name in names {
             let Some(namespace) = namespace_of(&name, namespaces) else {
@@ -450,13 +442,12 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
                     Ok(held) => {
                         let held = held.into_iter().map(|held| Held::new(namespace, held));
                         held.filter(|held| held.is_lock(self.is_named))
-                            .try_for_each(&mut self.visit)?;
+                            .for_each(&mut self.visit);
                     }
                     Err(failure) => drop(self.failures.insert(namespace.to_owned(), failure)),
                 }
             }
         }
-        Ok(())
     }
 }
 

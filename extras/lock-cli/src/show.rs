@@ -12,7 +12,7 @@ use crate::held::{Held, TITLES};
 use crate::hold_status::{Status, is_standby};
 use crate::holders::{explain_tie, say_free};
 use crate::job_arguments::JobArguments;
-use crate::output::{Table, date, duration, print_line, printable, quoted, timestamp};
+use crate::output::{date, duration, print_line, print_table, printable, quoted, timestamp};
 use crate::queue::{
     self, MAX_SEARCHED, Unfinished, dead_letter_json, print_dead_letters, print_jobs, print_scheduled, scheduled_json,
 };
@@ -236,7 +236,7 @@ impl Report {
 }
 
 fn print_holder(held: &Held) -> io::Result<()> {
-    Table::new(TITLES).print([held.row()])?;
+    print_table(TITLES, [held.row()])?;
     let holder = &held.holder;
     if let Some(since) = holder.since() {
         print_line(format!("  held since {}", date(since)))?;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::held::{Held, TITLES};
 use crate::holders::sort;
-use crate::output::{Table, print_line, terminal_lines};
+use crate::output::{print_line, print_table, terminal_lines};
 use crate::server::Server;
 use crate::{CliError, Exit};
 
@@ -23,10 +23,10 @@ pub(crate) async fn run(server: &Server, prefix: &str, as_json: bool) -> Result<
         // Reserve lines for the header, the blank line, the count and the cursor.
         let most = terminal_lines().unwrap_or_default().saturating_sub(4);
         let mut oldest = Oldest::new(most);
-        server.visit_held(prefix, oldest.visitor()).await?;
+        server.visit_held(prefix, |held| oldest.push(held)).await?;
         let (oldest, count) = oldest.finish();
         print_line(CLEAR)?;
-        Table::new(TITLES).print(oldest.iter().map(Held::row))?;
+        print_table(TITLES, oldest.iter().map(Held::row))?;
         print_line(format!("\nheld: {count}"))?;
         // Let a large server rest between two scans.
         tokio::time::sleep(INTERVAL.max(began.elapsed() * 3)).await;
@@ -46,13 +46,6 @@ impl Oldest {
             most,
             locks: Vec::new(),
             count: 0,
-        }
-    }
-
-    fn visitor(&mut self) -> impl FnMut(Held) -> Result<(), CliError> {
-        |held| {
-            self.push(held);
-            Ok(())
         }
     }
 

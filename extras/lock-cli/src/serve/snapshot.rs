@@ -42,7 +42,6 @@ pub(super) async fn read(site: &Site, search: &str) -> Result<Snapshot, CliError
             stuck.push(held.clone());
         }
         oldest.push(held);
-        Ok(())
     };
     let found = if server.can_scan() {
         server.scan("", visit).await?
