@@ -601,9 +601,12 @@ pub(crate) trait JobBackend: Send + Sync + 'static {
     /// Deletes a job, unless it is running.
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation>;
 
-    /// Deletes a job, unless it is running or dead. Returns true if it is cancelled.
+    /// Deletes a job, unless it is running or dead. Returns true if it is cancelled. Only the CLI
+    /// calls this, for jobs of `list_waiting`. The default deletes none.
     #[cfg(feature = "__admin")]
-    fn cancel_waiting(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
+    fn cancel_waiting(&self, _id: Uuid, _timeout: Duration) -> BackendFuture<'_, bool> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
 
     /// Cancels the jobs of a batch whose `enqueue` got no reply, in this order. If that request
     /// arrives later, it is ignored if its [`representative`] is among them.

@@ -130,11 +130,6 @@ impl JobBackend for MemoryJobBackend {
         self.step(|table, now| table.cancel(id, now))
     }
 
-    #[cfg(feature = "__admin")]
-    fn cancel_waiting(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, bool> {
-        self.step(|table, now| !table.is_dead(id) && table.cancel(id, now) == Cancellation::Cancelled)
-    }
-
     fn withdraw(&self, ids: &[Uuid], _timeout: Duration) -> BackendFuture<'_, ()> {
         self.step(|table, now| ids.iter().for_each(|id| table.withdraw(*id, now)))
     }

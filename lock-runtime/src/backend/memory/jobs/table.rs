@@ -342,10 +342,6 @@ impl JobTable {
         self.forget_queue.push_back((until, id));
     }
 
-    pub(super) fn is_dead(&self, id: Uuid) -> bool {
-        matches!(self.phase(id), Some(JobPhase::Dead { .. }))
-    }
-
     pub(super) fn withdraw(&mut self, id: Uuid, now: u64) {
         if self.cancel(id, now) == Cancellation::NotFound && !self.ended.contains_key(&id) {
             self.store_result(id, FindReply::Cancelled, now);
