@@ -1,9 +1,11 @@
 //! The user's TLS settings ([`Tls`]), and the TLS client that is built from them.
 
 #[cfg(feature = "tls")]
+mod certificates;
+#[cfg(feature = "tls")]
 mod client;
-#[cfg(feature = "postgres")]
-pub(crate) mod libpq;
+#[cfg(feature = "tls")]
+pub(crate) mod config;
 #[cfg(feature = "tls")]
 pub(crate) mod reloading;
 mod settings;

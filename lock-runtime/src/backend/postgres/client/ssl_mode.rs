@@ -17,7 +17,7 @@ use super::parameters::{Parameters, Source, user_file};
 use super::password_file::is_accessible;
 use crate::backend::invalid;
 use crate::backend::net::stream::Stream;
-use crate::backend::net::tls::libpq::{SharedConfig, Verify};
+use crate::backend::net::tls::config::{SharedConfig, Verify};
 use crate::backend::net::tls::reloading::Reloading;
 use crate::backend::net::tls::{NO_PROVIDER, Pem, Tls};
 use crate::error::LockError;
@@ -221,6 +221,9 @@ impl Encryption {
             let current = encryption.config.ok_or(io::ErrorKind::Unsupported)?.current().await;
             let (mut config, name) = current.for_host(&encryption.host);
             config.enable_sni &= encryption.sends_host_name;
+            // Announce `postgresql` as the application protocol (ALPN). The server requires that
+            // when the client uses `sslnegotiation=direct`.
+            config.alpn_protocols = vec![b"postgresql".to_vec()];
             let mut client = MakeRustlsConnect::new(config);
             let Ok(connector) = MakeTlsConnect::<Box<dyn Stream>>::make_tls_connect(&mut client, name);
             connector.connect(stream).await

@@ -1,7 +1,7 @@
-//! The TLS configuration for libpq's `sslmode`s. rustls verifies chains and names.
+//! The TLS configuration for Redis, and for libpq's `sslmode`s. rustls verifies chains and names.
 //!
-//! A mode that verifies nothing also accepts X.509 version 1 certificates, which rustls cannot
-//! parse. Some providers have them, and the commands in the PostgreSQL manual ("Creating
+//! An `sslmode` that verifies nothing also accepts X.509 version 1 certificates, which rustls
+//! cannot parse. Some providers have them, and the commands in the PostgreSQL manual ("Creating
 //! Certificates") create them with OpenSSL before 3.2.
 
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{Resumption, verify_server_name};
 use tokio_rustls::rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature_with_raw_key,
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+    verify_tls13_signature_with_raw_key,
 };
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
@@ -22,7 +23,7 @@ use x509_cert::Certificate;
 use x509_cert::der::{Decode, Encode, EncodeValue};
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-use super::client::{TrustedRoots, invalid, invalid_identity, load_identity};
+use super::certificates::{TrustedRoots, invalid, invalid_identity, load_identity};
 use super::settings::{Pem, Tls};
 use crate::error::LockError;
 
@@ -33,7 +34,10 @@ use crate::error::LockError;
 pub(crate) enum Verify {
     Nothing,
     Chain,
+    #[cfg(feature = "postgres")]
     ChainAndName,
+    /// Chain and name, for Redis. Even if [`Tls`] accepts any certificate, rustls must parse it.
+    Strictly,
 }
 
 /// The TLS configuration that all hosts of a URL share.
@@ -51,21 +55,18 @@ impl SharedConfig {
     /// [`LockError::InvalidOption`] if a certificate cannot be used.
     pub(crate) fn new(
         tls: &Tls,
-        mut verify: Verify,
+        verify: Verify,
         versions: &[&'static SupportedProtocolVersion],
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, LockError> {
-        if tls.accepts_any_certificate {
-            verify = Verify::Nothing;
-        }
-        let roots = if verify == Verify::Nothing {
+        let roots = if tls.accepts_any_certificate || verify == Verify::Nothing {
             None
         } else {
             Some(Arc::new(TrustedRoots::load(tls.ca.as_ref())?))
         };
         let verifier = Verifier {
             roots,
-            checks_name: verify == Verify::ChainAndName,
+            verify,
             host: None,
             algorithms: provider.signature_verification_algorithms,
         };
@@ -78,9 +79,6 @@ impl SharedConfig {
             Some((certificate, key)) => builder.with_client_cert_resolver(identity(certificate, key, provider)?),
             None => builder.with_no_client_auth(),
         };
-        // Announce `postgresql` as the application protocol (ALPN). The server requires that when
-        // the client uses `sslnegotiation=direct`.
-        config.alpn_protocols = vec![b"postgresql".to_vec()];
         // Resuming a session skips the certificate check. That is unsafe here, because `for_host`
         // may give different hosts the same server name.
         config.resumption = Resumption::disabled();
@@ -131,7 +129,7 @@ fn check_keys(identity: CertifiedKey) -> Result<CertifiedKey, Error> {
 struct Verifier {
     /// `None` accepts every certificate.
     roots: Option<Arc<TrustedRoots>>,
-    checks_name: bool,
+    verify: Verify,
     /// `None` if the host is no DNS name or IP address, so that no certificate can name it.
     host: Option<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -148,7 +146,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         if let Some(roots) = &self.roots {
             let server = roots.verify_chain(end_entity, intermediates, now, &self.algorithms)?;
-            if self.checks_name {
+            if self.verify != Verify::Chain {
                 verify_server_name(&server, self.host.as_ref().ok_or(CertificateError::NotValidForName)?)?;
             }
         }
@@ -161,6 +159,9 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.verify == Verify::Strictly {
+            return verify_tls12_signature(message, cert, dss, &self.algorithms);
+        }
         if ParsedCertificate::try_from(cert).is_ok() {
             return verify_tls12_signature(message, cert, dss, &self.algorithms).map_err(unusable_key);
         }
@@ -192,6 +193,9 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.verify == Verify::Strictly {
+            return verify_tls13_signature(message, cert, dss, &self.algorithms);
+        }
         verify_tls13_signature_with_raw_key(message, &public_key(cert)?.into(), dss, &self.algorithms)
             .map_err(unusable_key)
     }
