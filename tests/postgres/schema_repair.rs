@@ -129,12 +129,11 @@ async fn running_manager_names_missing_table_and_works_after_script() {
 }
 
 #[tokio::test]
-async fn role_that_cannot_repair_gets_warning_and_its_locks() {
-    let (server, traces) = (PostgresServer::start(), Traces::of_process());
+async fn role_that_cannot_repair_gets_its_locks() {
+    let server = PostgresServer::start();
     server.sql(&format!("CREATE ROLE limited LOGIN; {SCHEMA} {}", grants_from_guide()));
     server.sql("DROP TABLE distributed_lock.job CASCADE");
     let locks = connect(&server.url().replace("shop@", "limited@")).await;
-    assert!(traces.warnings("could not be created")[0].fields.say("job, "));
     hold(&locks, "a").await.release().await.unwrap();
     assert_says(&locks.queue().counts().await.unwrap_err(), "postgres::SCHEMA`");
 }
@@ -208,6 +207,22 @@ async fn install_under_publication_is_refused_and_its_advice_keeps_replication_r
     pay(&connect(&primary.url()).await, 1).await.unwrap();
     primary.sql("INSERT INTO bookings VALUES (7)");
     eventually("the booking", TIMEOUT, async || subscriber.sql("TABLE bookings") == "7").await;
+}
+
+#[tokio::test]
+async fn repair_under_publication_creates_no_table() {
+    let mut server = PostgresServer::start();
+    server.set("wal_level", "logical");
+    session(&server.url(), SCHEMA).await;
+    server.sql(&format!("CREATE ROLE limited LOGIN; {}", grants_from_guide()));
+    server.sql("DROP TABLE distributed_lock.job CASCADE; CREATE PUBLICATION reporting FOR ALL TABLES");
+    server.sql("SELECT pg_create_logical_replication_slot('reporting', 'pgoutput')");
+    let error = LockManager::connect(server.url()).await.unwrap_err();
+    assert_says(&error, "`reporting`");
+    // This role would create no table anyway.
+    let locks = connect(&server.url().replace("shop@", "limited@")).await;
+    hold(&locks, "a").await.release().await.unwrap();
+    assert_eq!(server.sql("SELECT to_regclass('distributed_lock.job')"), "");
 }
 
 #[tokio::test]

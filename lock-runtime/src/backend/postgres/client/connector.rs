@@ -151,16 +151,13 @@ impl Connector {
             let register = connection.run(Batch::new(vec![Request::Register { namespace }.into()]));
             join(register, connection.prepare()).map(|(registered, prepared)| registered.and(prepared))
         };
+        let mut installed = Installed::Older;
         if connection.had_schema {
-            let (checked, installed, begun) = join3(check(), CURRENT.installed(connection), begin()).await;
+            let (checked, version, begun) = join3(check(), CURRENT.installed(connection), begin()).await;
             let missing = checked.transpose()?.unwrap_or_default();
-            match installed? {
-                Installed::Older => {}
-                Installed::Same if !missing.is_empty() => {
-                    self.repair(connection).await?;
-                    return begin().await;
-                }
-                Installed::Same | Installed::Newer => return begun,
+            installed = version?;
+            if installed == Installed::Newer || (installed == Installed::Same && missing.is_empty()) {
+                return begun;
             }
         }
         if namespace.is_none() {
@@ -169,9 +166,9 @@ impl Connector {
                  and `--schema`, or use the CLI version that matches your services",
             ));
         }
-        self.install(connection, was_ready).await?;
+        self.install(connection, installed, was_ready).await?;
         if connection.had_schema {
-            // An upgrade gives its objects the privileges of those that were checked above.
+            // New objects get the privileges of those that were checked above.
             return begin().await;
         }
         let (checked, begun) = join(check(), begin()).await;
@@ -179,12 +176,13 @@ impl Connector {
         begun
     }
 
-    async fn install(&self, connection: &Connection, was_ready: bool) -> BackendResult<()> {
+    /// Creates, upgrades or repairs the schema. If the role cannot repair it, the login still
+    /// succeeds, because this service may not need what is missing.
+    async fn install(&self, connection: &Connection, installed: Installed, was_ready: bool) -> BackendResult<()> {
         let _installing = self.installing.lock().await;
         let (missing, publications) =
             join(CURRENT.missing(connection), schema_refusals::publications(connection)).await;
         let is_absent = CURRENT.is_absent(&missing);
-        // An upgrade always adds some routines, but a missing table means a loss.
         let tables = CURRENT.tables(&missing);
         // `missing` is empty if the catalog cannot be read.
         let creates_tables = !tables.is_empty() || (!connection.had_schema && missing.is_empty() && was_ready);
@@ -202,54 +200,24 @@ impl Connector {
             }
             return Err(failure);
         }
-        if !is_absent {
-            let mut indexes = CURRENT.missing(connection).await;
-            indexes.retain(|object| is_index(object));
-            self.warn_of_indexes(&indexes);
-            if !tables.is_empty() {
-                schema_warnings::recreated(self.hosts.schema(), &without(&missing, &indexes), &tables);
-            }
-        }
-        if !tables.is_empty() {
-            schema_warnings::warn_of_publications(connection).await;
-        }
-        Ok(())
-    }
-
-    /// Creates the objects that were dropped, except the indexes of tables that exist. If that is
-    /// not possible, the login still succeeds, because this service may not need them.
-    async fn repair(&self, connection: &Connection) -> BackendResult<()> {
-        let _installing = self.installing.lock().await;
-        let missing = CURRENT.missing(connection).await;
-        if missing.iter().all(|object| is_index(object)) {
-            self.warn_of_indexes(&missing);
+        if is_absent {
             return Ok(());
         }
-        CURRENT.install(connection).await?;
         let still_missing = CURRENT.missing(connection).await;
-        if !still_missing.iter().all(|object| is_index(object)) {
-            schema_warnings::incomplete(self.hosts.schema(), &still_missing);
-            return Ok(());
+        let mut created = missing;
+        created.retain(|object| !still_missing.contains(object));
+        let created_tables = CURRENT.tables(&created);
+        // An upgrade always adds some routines, but a missing table means a loss.
+        if !created_tables.is_empty() || (installed == Installed::Same && !created.is_empty()) {
+            schema_warnings::recreated(self.hosts.schema(), &created, &created_tables);
         }
-        self.warn_of_indexes(&still_missing);
-        let tables = CURRENT.tables(&missing);
-        schema_warnings::recreated(self.hosts.schema(), &without(&missing, &still_missing), &tables);
-        if !tables.is_empty() {
-            schema_warnings::warn_of_publications(connection).await;
+        let mut indexes = still_missing;
+        indexes.retain(|object| is_index(object));
+        if !indexes.is_empty() && !self.has_warned_of_indexes.swap(true, Ordering::Relaxed) {
+            schema_warnings::lacks_indexes(self.hosts.schema(), &indexes);
         }
         Ok(())
     }
-
-    fn warn_of_indexes(&self, missing: &[String]) {
-        if !missing.is_empty() && !self.has_warned_of_indexes.swap(true, Ordering::Relaxed) {
-            schema_warnings::lacks_indexes(self.hosts.schema(), missing);
-        }
-    }
-}
-
-fn without(objects: &[String], others: &[String]) -> Vec<String> {
-    let kept = objects.iter().filter(|object| !others.contains(object));
-    kept.cloned().collect()
 }
 
 fn warn_of_isolation(connection: &Connection) {

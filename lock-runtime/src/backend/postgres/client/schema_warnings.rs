@@ -1,6 +1,5 @@
 //! What an operator must know after a login has created parts of the schema.
 
-use super::connection::Connection;
 use crate::backend::schema_name::SchemaName;
 
 /// What the application loses with each table. The others are derived, or fill up again.
@@ -12,9 +11,6 @@ const CONTENTS: [(&str, &str); 3] = [
     ),
     ("job", "the jobs"),
 ];
-
-const PUBLICATIONS: &str = "SELECT ARRAY(SELECT DISTINCT pubname::text FROM pg_publication_tables WHERE schemaname = 'distributed_lock' \
-     AND current_database() IN (SELECT database FROM pg_replication_slots))";
 
 /// `tables` are those among `objects`.
 pub(super) fn recreated(schema: &SchemaName, objects: &[String], tables: &[&str]) {
@@ -36,17 +32,6 @@ pub(super) fn recreated(schema: &SchemaName, objects: &[String], tables: &[&str]
     );
 }
 
-pub(super) fn incomplete(schema: &SchemaName, objects: &[String]) {
-    tracing::warn!(
-        objects = objects.join(", "),
-        "{}",
-        schema.explain(
-            "parts of the schema `distributed_lock` are missing and could not be created, so calls that need them fail; \
-             as the schema's owner, run the SQL in `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints"
-        )
-    );
-}
-
 pub(super) fn lacks_indexes(schema: &SchemaName, indexes: &[String]) {
     tracing::warn!(
         indexes = indexes.join(", "),
@@ -57,21 +42,4 @@ pub(super) fn lacks_indexes(schema: &SchemaName, indexes: &[String]) {
              them)"
         )
     );
-}
-
-/// A subscriber stops applying all changes at the first one for a table that it lacks.
-pub(super) async fn warn_of_publications(connection: &Connection) {
-    match connection.select::<Vec<String>>(PUBLICATIONS).await {
-        Ok(publications) if publications.is_empty() => {}
-        Ok(publications) => tracing::warn!(
-            publications = publications.join(", "),
-            "{}",
-            connection.schema().explain(
-                "a publication includes the new tables of the schema `distributed_lock`, so logical replication stops \
-                 until its subscribers have them too; on each subscriber, run the SQL in \
-                 `lock_runtime::postgres::SCHEMA`, which `distributed-lock schema` prints"
-            )
-        ),
-        Err(failure) => tracing::debug!(reason = failure.reason, "skipped the check of publications"),
-    }
 }

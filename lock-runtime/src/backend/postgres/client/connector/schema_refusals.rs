@@ -20,10 +20,12 @@ pub(super) fn gone(tables: &[&str]) -> BackendError {
 }
 
 /// Returns the publications of all tables, if a replication slot may be reading them. Finds none if
-/// the role may not read the catalog.
+/// the role may not read the catalog, or cannot add tables to those that exist.
 pub(super) async fn publications(connection: &Connection) -> Vec<String> {
     let query = "SELECT ARRAY(SELECT pubname::text FROM pg_publication WHERE puballtables \
-        AND current_database() IN (SELECT database FROM pg_replication_slots))";
+        AND current_database() IN (SELECT database FROM pg_replication_slots) \
+        AND NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace('distributed_lock') \
+            AND NOT has_schema_privilege(relnamespace, 'CREATE')))";
     connection.select(query).await.unwrap_or_else(|failure| {
         tracing::debug!(reason = failure.reason, "skipped the check of publications");
         Vec::new()
