@@ -19,7 +19,7 @@ use super::entry::Entry;
 use super::purpose::{ByPurpose, Kind, Purpose};
 use super::queue::{Queued, fail};
 use super::recovery::{self, Candidate, Recovery, SilentSession};
-use super::rules::{self, AfterFailure, Demand, Expiry, Failure, MAX_SILENCE, Route};
+use super::rules::{self, Demand, Expiry, MAX_SILENCE, Route};
 use super::session::{self, Session, Statement};
 use super::state::State;
 use crate::backend::postgres::client::connection::Connection;
@@ -180,7 +180,7 @@ impl Dispatcher {
 
     /// Looks for a session while that of `purpose` is missing or silent, and a request needs it.
     fn recover(&mut self, purpose: Purpose, now: Instant, wake_up: &mut WakeUp) {
-        if !self.entries[purpose].state(now).needs_replacement() {
+        if self.entries[purpose].state(now) == State::Ready {
             self.entries[purpose].recovery = None;
             return;
         }
@@ -336,6 +336,7 @@ impl Dispatcher {
         }
     }
 
+    /// Closes the session only if a new login may cure the error.
     fn on_failure(&mut self, owner: Purpose, statement: Statement, mut error: BackendError) {
         let mut scope = scope_of(&error);
         // An error that does not name its statement may be another client's. It ends a call only if
@@ -346,27 +347,23 @@ impl Dispatcher {
             error.kind = BackendErrorKind::Transient;
             scope = Scope::Session;
         }
-        let applied = error.applied;
-        fail(statement.requests, error);
-        let Some(session) = &mut self.entries[owner].session else {
-            return;
+        let must_close = match scope {
+            Scope::Statement => false,
+            // Otherwise the retries of one request would borrow and close every session.
+            Scope::Unknown => Purpose::of(statement.kind) == owner,
+            Scope::Session => true,
         };
-        let failure = Failure {
-            scope,
-            applied,
-            is_borrowed: Purpose::of(statement.kind) != owner,
-            is_closing: session.is_closing(),
-        };
-        match rules::after_failure(failure) {
-            AfterFailure::Keep => {}
-            AfterFailure::BeginClosing => session.begin_closing(),
-            AfterFailure::Close => self.close(owner),
+        if must_close && let Some(session) = &mut entry.session {
+            // The other requests get this cause, because silence would count as an outage.
+            session.fail_all(BackendError::unknown(error.away, &error.reason));
+            self.close(owner);
         }
+        fail(statement.requests, error);
     }
 
     fn on_recovery_event(&mut self, purpose: Purpose, event: recovery::Event) {
         debug_assert!(
-            self.entries[purpose].state(Instant::now()).needs_replacement(),
+            self.entries[purpose].state(Instant::now()) != State::Ready,
             "a session that answers is neither replaced nor abandoned"
         );
         match event {

@@ -3,7 +3,7 @@
 //! - [`route`]: which session carries the next batch of a purpose.
 //! - [`login_patience`] and [`login_delay`]: when a session is opened.
 //! - [`lenders`]: which sessions may be borrowed meanwhile.
-//! - [`after_failure`] and [`expiry`]: when a session is closed.
+//! - [`expiry`]: when a silent session is closed.
 //!
 //! Sessions are closed reluctantly, because a full server may not give us another.
 
@@ -12,8 +12,6 @@ use std::time::Duration;
 use super::purpose::Purpose::{self, Jobs, Locks, Renewals};
 use super::purpose::{ByPurpose, Kind};
 use super::state::State;
-use crate::backend::Applied;
-use crate::backend::postgres::client::error::Scope;
 use crate::health::latency::Latency;
 
 /// The order in which sessions are borrowed. Renewals should keep theirs to themselves, and the
@@ -111,39 +109,9 @@ pub(super) fn lenders(states: ByPurpose<State>) -> impl Iterator<Item = Purpose>
         .filter(move |lender| states[*lender] == State::Ready)
 }
 
-/// A statement that has failed, and its session.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Failure {
-    pub(super) scope: Scope,
-    pub(super) applied: Applied,
-    /// True if the session was opened for another kind of request.
-    pub(super) is_borrowed: bool,
-    pub(super) is_closing: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AfterFailure {
-    Keep,
-    /// Close the session when its other statements have finished, so that their outcome is known.
-    BeginClosing,
-    Close,
-}
-
-/// Closes a session only if a new login may cure the error.
-pub(super) fn after_failure(failure: Failure) -> AfterFailure {
-    match failure.scope {
-        Scope::Statement => AfterFailure::Keep,
-        // Otherwise the retries of one request would borrow and close every session.
-        Scope::Unknown if failure.is_borrowed => AfterFailure::Keep,
-        _ if failure.applied == Applied::No && !failure.is_closing => AfterFailure::BeginClosing,
-        _ => AfterFailure::Close,
-    }
-}
-
 /// How far a session is with its statements.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Progress {
-    pub(super) is_closing: bool,
     /// True if a request waits for a reply.
     pub(super) is_awaited: bool,
     /// For how long all statements in flight have been past their timeouts.
@@ -161,17 +129,15 @@ pub(super) enum Expiry {
 /// Returns what the passing of time does to a session.
 pub(super) fn expiry(progress: Progress) -> Expiry {
     match progress.overdue {
-        None if progress.is_closing && !progress.is_awaited => Expiry::Close,
-        None => Expiry::Keep,
-        Some(overdue) if progress.is_closing || overdue >= MAX_SILENCE => Expiry::Close,
+        Some(overdue) if overdue >= MAX_SILENCE => Expiry::Close,
         Some(_) if progress.is_awaited => Expiry::Abandon,
-        Some(_) => Expiry::Keep,
+        Some(_) | None => Expiry::Keep,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use State::{Abandoned, Closing, Missing, Ready, Silent};
+    use State::{Abandoned, Missing, Ready, Silent};
 
     use super::*;
 
@@ -226,9 +192,9 @@ mod tests {
         assert_routes(&[
             ([ready,                         ready,                ready],       [OWN,      OWN,      OWN]),
             ([ready.with(Locks),             ready.with(Renewals), is(Missing)], [OWN,      OWN,      WAIT]),
-            ([is(Closing),                   is(Abandoned),        is(Silent)],  [WAIT,     WAIT,     WAIT]),
+            ([is(Missing),                   is(Abandoned),        is(Silent)],  [WAIT,     WAIT,     WAIT]),
             ([ready,                         ready,                borrower],    [LOCKS,    OWN,      LOCKS]),
-            ([is(Closing),                   ready,                borrower],    [WAIT,     OWN,      WAIT]),
+            ([is(Abandoned),                 ready,                borrower],    [WAIT,     OWN,      WAIT]),
             ([is(Silent),                    borrower,             borrower],    [WAIT,     WAIT,     WAIT]),
             ([is(Missing).borrows(Renewals), ready,                ready],       [RENEWALS, RENEWALS, OWN]),
         ]);
@@ -308,7 +274,7 @@ mod tests {
             ([Ready,     Ready,    Missing], &[Locks, Renewals]),
             ([Ready,     Silent,   Ready],   &[Locks, Jobs]),
             ([Missing,   Ready,    Ready],   &[Renewals, Jobs]),
-            ([Abandoned, Closing,  Ready],   &[Jobs]),
+            ([Abandoned, Missing,  Ready],   &[Jobs]),
             ([Silent,    Missing,  Missing], &[]),
         ];
         for (states, expected) in table {
@@ -318,43 +284,16 @@ mod tests {
 
     #[test]
     #[rustfmt::skip]
-    fn error_closes_session_only_if_login_may_help() {
-        use AfterFailure::{BeginClosing, Close, Keep};
-
-        let rolled_back = Failure {
-            scope: Scope::Statement, applied: Applied::No, is_borrowed: false, is_closing: false,
-        };
-        let in_doubt = Failure { applied: Applied::Unknown, ..rolled_back };
-        let table = [
-            // The scope is the                              statement, unknown,      the session
-            (rolled_back,                                    [Keep,     BeginClosing, BeginClosing]),
-            (in_doubt,                                       [Keep,     Close,        Close]),
-            (Failure { is_borrowed: true, ..rolled_back },   [Keep,     Keep,         BeginClosing]),
-            (Failure { is_borrowed: true, ..in_doubt },      [Keep,     Keep,         Close]),
-            (Failure { is_closing: true, ..rolled_back },    [Keep,     Close,        Close]),
-        ];
-        for (failure, row) in table {
-            for (scope, expected) in [Scope::Statement, Scope::Unknown, Scope::Session].into_iter().zip(row) {
-                let failure = Failure { scope, ..failure };
-                assert_eq!(after_failure(failure), expected, "{failure:?}");
-            }
-        }
-    }
-
-    #[test]
-    #[rustfmt::skip]
     fn timeout_closes_open_session_only_after_long_silence() {
         use Expiry::{Abandon, Close, Keep};
 
-        let idle = Progress { is_closing: false, is_awaited: false, overdue: None };
+        let idle = Progress { is_awaited: false, overdue: None };
         let awaited = Progress { is_awaited: true, ..idle };
         let overdue = [None, Some(ms(0)), Some(ms(29_999)), Some(ms(30_000))];
         let table = [
-            // Overdue                                 not,    just,    almost 30 s, 30 s
-            (idle,                                     [Keep,  Keep,    Keep,        Close]),
-            (awaited,                                  [Keep,  Abandon, Abandon,     Close]),
-            (Progress { is_closing: true, ..idle },    [Close, Close,   Close,       Close]),
-            (Progress { is_closing: true, ..awaited }, [Keep,  Close,   Close,       Close]),
+            // Overdue not,  just,    almost 30 s, 30 s
+            (idle,    [Keep, Keep,    Keep,        Close]),
+            (awaited, [Keep, Abandon, Abandon,     Close]),
         ];
         for (progress, row) in table {
             for (overdue, expected) in overdue.into_iter().zip(row) {

@@ -21,7 +21,7 @@ use crate::backend::postgres::client::connection::Connection;
 use crate::backend::postgres::client::error::{no_reply, row_is_locked};
 use crate::backend::postgres::client::statements::Batch;
 use crate::backend::transfer::{DOWNLOAD_STEP, is_large, transfer_time};
-use crate::backend::{Applied, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
 use crate::health::latency::Latency;
 use crate::health::queueing::Company;
 
@@ -38,7 +38,6 @@ pub(super) struct Session {
     /// Oldest first, like `replies`.
     running: VecDeque<Statement>,
     replies: FuturesOrdered<BackendFuture<'static, Vec<Value>>>,
-    has_begun_closing: bool,
     /// Resolves with [`Connection::closed`].
     closed: BoxFuture<'static, ()>,
     /// The task that cancels statements whose requests have timed out.
@@ -95,7 +94,6 @@ impl Session {
             connection: Arc::new(connection),
             running: VecDeque::new(),
             replies: FuturesOrdered::new(),
-            has_begun_closing: false,
             closed,
             cancelling: None,
             last_reply: Instant::now(),
@@ -106,15 +104,12 @@ impl Session {
         }
     }
 
-    /// Silence counts before closing, so that a closing session that hangs is replaced too.
     pub(super) fn state(&self, now: Instant) -> State {
         let is_late = self.timeouts().is_some_and(|timeouts| timeouts.silent_at <= now);
         if is_late && self.is_awaited() {
             State::Silent
         } else if is_late {
             State::Abandoned
-        } else if self.is_closing() {
-            State::Closing
         } else {
             State::Ready
         }
@@ -123,14 +118,9 @@ impl Session {
     pub(super) fn progress(&self, now: Instant) -> Progress {
         let deadline = self.timeouts().map(|timeouts| timeouts.deadline);
         Progress {
-            is_closing: self.is_closing(),
             is_awaited: self.is_awaited(),
             overdue: deadline.and_then(|deadline| now.checked_duration_since(deadline)),
         }
-    }
-
-    pub(super) fn is_closing(&self) -> bool {
-        self.has_begun_closing || self.connection.client.is_closed()
     }
 
     pub(super) fn is_blocked(&self) -> bool {
@@ -235,7 +225,6 @@ impl Session {
         let Some(kind) = requests.first().map(|first| first.kind) else {
             return;
         };
-        debug_assert!(!self.has_begun_closing, "a closing session takes no statement");
         debug_assert!(
             requests.iter().all(|queued| queued.kind == kind),
             "a batch has requests of one kind"
@@ -328,10 +317,9 @@ impl Session {
         self.cancelling = Some(AbortOnDropHandle::new(task));
     }
 
-    /// Takes no more statements.
-    pub(super) fn begin_closing(&mut self) {
-        debug_assert!(!self.has_begun_closing, "a session begins to close once");
-        self.has_begun_closing = true;
+    pub(super) fn fail_all(&mut self, failure: BackendError) {
+        let requests = self.running.iter_mut().flat_map(|it| it.requests.drain(..));
+        fail(requests, failure);
     }
 
     pub(super) fn close(mut self) {

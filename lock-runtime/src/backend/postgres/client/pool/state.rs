@@ -8,15 +8,12 @@
 //! Silent,
 //! Abandoned     ── a reply, or a new session replaces it ────────────► Ready
 //! Abandoned     ── no reply for `rules::MAX_SILENCE` ────────────────► Missing
-//! any session   ── an error that a login may cure ───────────────────► Closing, or Missing
+//! any session   ── an error that a login may cure ───────────────────► Missing
 //! any session   ── its connection is closed ─────────────────────────► Missing
-//! Closing       ── no request waits any more ────────────────────────► Missing
 //! ```
 //!
-//! `rules::after_failure` says which errors close a session, and which of them do so without
-//! waiting for its other statements. A closing session that hangs counts as silent, but is never
-//! ready again. A new session replaces a silent one only if the server is not running that one's
-//! statements, or if they have timed out (`recovery.rs`).
+//! A new session replaces a silent one only if the server is not running that one's statements, or
+//! if they have timed out (`recovery.rs`).
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
@@ -28,17 +25,4 @@ pub(super) enum State {
     Silent,
     /// A reply is late, and all requests in flight have been given up.
     Abandoned,
-    /// Its statements may finish, so that their outcome is known.
-    Closing,
-}
-
-impl State {
-    /// A closing session that still answers is replaced only when it is gone, because its
-    /// replacement would end it before its statements have finished.
-    pub(super) fn needs_replacement(self) -> bool {
-        match self {
-            Self::Missing | Self::Silent | Self::Abandoned => true,
-            Self::Ready | Self::Closing => false,
-        }
-    }
 }
