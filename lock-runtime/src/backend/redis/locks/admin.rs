@@ -10,15 +10,15 @@ use futures_util::stream::{self, BoxStream, TryStreamExt};
 use redis::Value;
 
 use super::{RedisBackend, millis, reply, unless_forbidden};
-use crate::backend::redis::client::batch::{Operation, command};
+use crate::backend::redis::client::batch::command;
 use crate::backend::redis::master::Master;
 use crate::backend::redis::master::script_call::ScriptCall;
-use crate::backend::redis::master::terms::Terms;
 use crate::backend::redis::scripts::INSPECT;
 use crate::backend::{
     Admin, AfterRelease, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, Claim, ForceRelease, REPLY_TIMEOUT,
     retry_transient,
 };
+use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::RESERVED_PREFIX;
@@ -174,27 +174,19 @@ impl RedisBackend {
 
     /// Reads the named locks, with `None` for each that is no longer held.
     pub(crate) async fn read_locks(&self, names: &[String]) -> BackendResult<Vec<Option<HeldLock>>> {
-        let mut locks = Vec::with_capacity(names.len());
         let Some((first, rest)) = names.split_first() else {
-            return Ok(locks);
+            return Ok(Vec::new());
         };
-        // Read the first lock on its own, which loads the script on the server if necessary. The
-        // pipelined reads cannot load it.
-        locks.push(self.read_again(first).await?);
-        let mut replies = self.read_together(rest).await.unwrap_or_default().into_iter();
-        for name in rest {
-            locks.push(match replies.next() {
-                Some(Ok(reply)) => reply::held_lock(name, &reply)?,
-                Some(Err(failure)) if failure.kind == BackendErrorKind::WrongType => None,
-                Some(Err(_)) | None => self.read_again(name).await?,
-            });
-        }
-        Ok(locks)
+        // Read the first lock on its own. If the server has lost the script, each of the concurrent
+        // reads would otherwise upload it.
+        let first = self.read_listed(first).await?;
+        let rest = join_all(rest.iter().map(|name| self.read_listed(name))).await;
+        [Ok(first)].into_iter().chain(rest).collect()
     }
 
     /// Reads one lock, following cluster redirects. Returns `None` if the lock is free, or if the
     /// Redis key has a type that no lock has.
-    async fn read_again(&self, name: &str) -> BackendResult<Option<HeldLock>> {
+    async fn read_listed(&self, name: &str) -> BackendResult<Option<HeldLock>> {
         let deadline = self.deadline(PAGE_TIMEOUT)?;
         match self.read_lock(name, Some(MAX_VALUE_BYTES), &deadline).await {
             Err(failure) if failure.kind == BackendErrorKind::WrongType => Ok(None),
@@ -210,7 +202,7 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Option<HeldLock>> {
         let topology = &self.0.topology;
-        let with_queue = &self.inspect_script(name).arg(max_bytes);
+        let with_queue = &INSPECT.keys(3).arg(self.lock_keys(name)).arg(max_bytes);
         let reply = retry_transient(deadline, || async {
             if let Some(reply) = unless_forbidden(topology.run_unsplit(name, with_queue, deadline).await)? {
                 return Ok(reply);
@@ -219,22 +211,6 @@ impl RedisBackend {
             topology.run(name, &alone, deadline).await
         });
         reply::held_lock(name, &reply.await?)
-    }
-
-    /// Pipelines one request per lock. Returns `None` if the connection fails.
-    async fn read_together(&self, names: &[String]) -> Option<Vec<BackendResult<Value>>> {
-        let first = names.first()?;
-        let deadline = self.deadline(PAGE_TIMEOUT).ok()?;
-        let request = |name: &String| self.inspect_script(name).arg(MAX_VALUE_BYTES).into_command();
-        let requests: Vec<_> = names.iter().map(request).collect();
-        let link = self.0.topology.link(first, &deadline).await.ok()?;
-        let sent = link.send(Operation::Commands(&requests), None, &deadline);
-        let replies = sent.receive(Terms::PLAIN, |_| false, &deadline).await.ok()?;
-        Some(link.connection().check_each(replies).map(|reply| Ok(reply?)).collect())
-    }
-
-    fn inspect_script(&self, name: &str) -> ScriptCall {
-        INSPECT.keys(3).arg(self.lock_keys(name))
     }
 }
 
