@@ -350,17 +350,13 @@ async fn maxclients_error_names_setting() {
 
 #[tokio::test]
 async fn disabled_command_error_names_cause_without_password() {
-    for (command, rest, text) in [
-        ("HELLO", "?protocol=resp3", "remove `protocol`"),
-        ("SELECT", "/3", "remove the database number"),
-    ] {
-        let server = RedisServer::start_with(|config| {
-            config
-                .set("user", format!("shop on >{SECRET} ~* &* +@all"))
-                .set("rename-command", format!("{command} renamed"));
-        });
-        names(&refused(&server.url_with(&format!("shop:{SECRET}@"), rest)).await, text);
-    }
+    let server = RedisServer::start_with(|config| {
+        config
+            .set("user", format!("shop on >{SECRET} ~* &* +@all"))
+            .set("rename-command", "SELECT renamed");
+    });
+    let error = refused(&server.url_with(&format!("shop:{SECRET}@"), "/3")).await;
+    names(&error, "remove the database number");
 }
 
 #[tokio::test]

@@ -298,7 +298,6 @@ mod tests {
         assert_eq!(part("redis://[::1"), "host");
         assert_eq!(part("redis://localhost/zero"), "database");
         assert_eq!(part("redis://localhost/-1"), "database");
-        assert_eq!(part("redis://localhost/?protocol=resp9"), "query");
         assert_eq!(part("redis://localhost/?timeout=3"), "query");
         assert_eq!(part("rediss://localhost/#insecure"), "fragment");
         assert_eq!(part("unix://"), "path");

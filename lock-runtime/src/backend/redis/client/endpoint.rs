@@ -33,7 +33,7 @@ pub(crate) struct Endpoint {
     pub(super) address: Address,
     pub(super) named_by: NamedBy,
     pub(super) tls: Option<TlsClient>,
-    /// The database, protocol, user and password from the URL.
+    /// The database, user and password from the URL.
     pub(super) login: RedisConnectionInfo,
     /// Provides the user and password for each new connection.
     pub(super) credentials: Option<Credentials>,

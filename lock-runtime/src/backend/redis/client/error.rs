@@ -82,12 +82,13 @@ pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
     error.code() == Some("NOAUTH") || advice == LOGIN_REFUSED
 }
 
-/// Removes the user and password from the error of a login. A server that does not know AUTH or
-/// HELLO repeats the command's arguments in its reply.
+/// Removes the user and password from the error of a login. A server that does not know AUTH
+/// repeats the command's arguments in its reply.
 pub(super) fn without_login(error: RedisError) -> RedisError {
-    let is_login = |reply: &str| ["AUTH", "HELLO"].iter().any(|name| reply.to_uppercase().contains(name));
     match error.detail().and_then(|detail| detail.split_once(", with args")) {
-        Some((reply, _)) if is_login(reply) => redis::make_extension_error(ERR.to_owned(), Some(reply.to_owned())),
+        Some((reply, _)) if reply.to_uppercase().contains("AUTH") => {
+            redis::make_extension_error(ERR.to_owned(), Some(reply.to_owned()))
+        }
         _ => error,
     }
 }
@@ -124,12 +125,6 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Away, Applied, &'sta
     if error.is_connection_refusal() {
         let advice = "nothing is listening at the configured address; check that the Redis server is running";
         return (Transient, Away::Unreachable, No, advice);
-    }
-    // The redis crate recognizes a missing HELLO only in the wording of Redis 6.2, and then drops
-    // the reply.
-    if error.kind() == ErrorKind::RESP3NotSupported || detail_contains(error, "unknown command 'HELLO'") {
-        let advice = "the Redis server does not support RESP3; remove `protocol` from the URL";
-        return (Permanent, Away::No, No, advice);
     }
     if detail_contains(error, "unknown command") {
         return (Permanent, Away::No, No, unknown_command(error));
@@ -306,7 +301,6 @@ mod tests {
             (reply("ERR unknown command 'HELLO'"),                    Permanent, Away::No,    No),
             (reply("ERR unknown command 'SENTINEL'"),                 Permanent, Away::No,    No),
             (reply("ERR This instance has cluster support disabled"), Permanent, Away::No,    No),
-            (client(ErrorKind::RESP3NotSupported),                    Permanent, Away::No,    No),
             (client(ErrorKind::AuthenticationFailed),                 Permanent, Away::No,    No),
             (client(ErrorKind::InvalidClientConfig),                  Permanent, Away::No,    No),
             (reply("WRONGTYPE Operation against a key"),              WrongType, Away::No,    No),

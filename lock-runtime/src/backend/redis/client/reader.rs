@@ -6,7 +6,7 @@ use std::io;
 use redis::{RedisResult, Value};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 
-/// Passes each reply to `receive`, until either fails. Push messages are no replies.
+/// Passes each reply to `receive`, until either fails.
 pub(super) async fn read_replies(
     stream: impl AsyncRead + Unpin,
     mut receive: impl FnMut(Value) -> io::Result<()>,
@@ -17,17 +17,13 @@ pub(super) async fn read_replies(
     #[expect(clippy::default_trait_access)]
     let mut decoder = Default::default();
     loop {
-        match redis::parse_redis_value_async(&mut decoder, &mut stream).await? {
-            Value::Push { .. } => {}
-            reply => receive(reply)?,
-        }
+        receive(redis::parse_redis_value_async(&mut decoder, &mut stream).await?)?;
         // The next reply begins in `stream` only if the parser has not read ahead.
         while decoder.buffer().is_empty() {
             let unread = stream.fill_buf().await?;
-            // The replies to a granted acquire, in RESP3 and RESP2, and to a batch of releases. The
-            // parser would need a twentieth of a call's time for them.
+            // The replies to a granted acquire and to a batch of releases. The parser would need a
+            // twentieth of a call's time for them.
             let (len, reply) = match unread {
-                [b'_', b'\r', b'\n', ..] => (3, Value::Nil),
                 [b'$', b'-', b'1', b'\r', b'\n', ..] => (5, Value::Nil),
                 [b':', b'1', b'\r', b'\n', ..] => (4, Value::Int(1)),
                 _ => break,
@@ -46,7 +42,7 @@ mod tests {
 
     #[tokio::test]
     async fn replies_do_not_depend_on_how_they_are_split() {
-        let sent = b":1\r\n_\r\n$-1\r\n:1\r\n:12\r\n*2\r\n_\r\n:1\r\n$3\r\n_\r\n\r\n>1\r\n+pushed\r\n_\r\n";
+        let sent = b":1\r\n$-1\r\n$-1\r\n:1\r\n:12\r\n*2\r\n$-1\r\n:1\r\n$4\r\n:1\r\n\r\n$-1\r\n";
         let expected = [
             Value::Int(1),
             Value::Nil,
@@ -54,7 +50,7 @@ mod tests {
             Value::Int(1),
             Value::Int(12),
             Value::Array(vec![Value::Nil, Value::Int(1)]),
-            Value::BulkString(b"_\r\n".into()),
+            Value::BulkString(b":1\r\n".into()),
             Value::Nil,
         ];
         for first in 0..sent.len() {

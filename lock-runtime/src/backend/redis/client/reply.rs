@@ -29,7 +29,7 @@ pub(crate) fn text(reply: &Value) -> Option<String> {
             Ok(text) => text.to_owned(),
             Err(_) => String::from_utf8_lossy(bytes).into_owned(),
         }),
-        Value::SimpleString(text) | Value::VerbatimString { text, .. } => Some(text.clone()),
+        Value::SimpleString(text) => Some(text.clone()),
         _ => None,
     }
 }
@@ -49,15 +49,7 @@ pub(crate) fn number(reply: &Value) -> Option<u64> {
     }
 }
 
-/// Returns the names and values of a map in turn, as RESP2 sends them.
-pub(crate) fn pairs(reply: Value) -> Option<Vec<Value>> {
-    match reply {
-        Value::Array(fields) => Some(fields),
-        Value::Map(fields) => Some(fields.into_iter().flat_map(|(name, value)| [name, value]).collect()),
-        _ => None,
-    }
-}
-
+/// Looks up `name` in a reply that has names and values in turn.
 pub(crate) fn field<'a>(fields: &'a [Value], name: &str) -> Option<&'a Value> {
     let mut pairs = fields.chunks_exact(2);
     pairs.find_map(|pair| (text(&pair[0])? == name).then_some(&pair[1]))

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
-use redis::{ProtocolVersion, RedisConnectionInfo};
+use redis::RedisConnectionInfo;
 use url::{Host, Url};
 
 use super::endpoint::{Address, Endpoint, NamedBy};
@@ -16,6 +16,8 @@ use crate::error::LockError;
 const DEFAULT_PORT: u16 = 6379;
 /// The parameter that belongs to the manager, and not to an endpoint.
 const CHECK_DURABILITY: &str = "check_durability";
+/// Accepted and ignored, because users give us the URL of their own `redis` pool. We speak RESP2.
+const PROTOCOL: &str = "protocol";
 
 /// Returns `settings` with the parameters of `urls` that belong to the manager.
 pub(crate) fn settings(urls: &[Url], settings: &BackendSettings) -> Result<BackendSettings, LockError> {
@@ -102,14 +104,10 @@ fn tcp_login(url: &Url) -> Result<RedisConnectionInfo, LockError> {
     if let Some(password) = url.password() {
         login = login.set_password(decoded("password", password)?);
     }
-    for (name, value) in query(url)? {
-        match &*name {
-            "protocol" => login = login.set_protocol(protocol(&value)?),
-            CHECK_DURABILITY => {}
-            name => {
-                let known_names = "the supported parameters are `protocol` and `check_durability`";
-                return Err(unknown_parameter(url, name, known_names));
-            }
+    for (name, _) in query(url)? {
+        if name != PROTOCOL && name != CHECK_DURABILITY {
+            let known_names = "the supported parameters are `protocol` and `check_durability`";
+            return Err(unknown_parameter(url, &name, known_names));
         }
     }
     Ok(login)
@@ -133,11 +131,10 @@ fn unix(url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
     let mut login = without_login();
     for (name, value) in query(url)? {
         login = match &*name {
-            "protocol" => login.set_protocol(protocol(&value)?),
             "db" => login.set_db(database(&value)?),
             "user" => login.set_username(value),
             "pass" => login.set_password(value),
-            CHECK_DURABILITY => login,
+            PROTOCOL | CHECK_DURABILITY => login,
             name => {
                 let known_names =
                     "the supported parameters are `db`, `user`, `pass`, `protocol` and `check_durability`";
@@ -184,11 +181,7 @@ pub(crate) fn sentinel(url: &Url, settings: &BackendSettings) -> Result<(Sentine
         match &*name {
             "sentinel_user" => sentinel_login = sentinel_login.set_username(value),
             "sentinel_password" => sentinel_login = sentinel_login.set_password(value),
-            "protocol" => {
-                sentinel_login = sentinel_login.set_protocol(protocol(&value)?);
-                master_url.set_query(Some(&format!("protocol={value}")));
-            }
-            CHECK_DURABILITY => {}
+            PROTOCOL | CHECK_DURABILITY => {}
             name => {
                 let known_names = "the supported parameters are `sentinel_user`, `sentinel_password`, `protocol` and \
                     `check_durability`";
@@ -240,14 +233,6 @@ fn unknown_parameter(url: &Url, name: &str, known_names: &str) -> LockError {
         format!("unknown parameter `{name}`; {known_names}")
     };
     invalid("query", reason)
-}
-
-fn protocol(name: &str) -> Result<ProtocolVersion, LockError> {
-    match name {
-        "2" | "resp2" => Ok(ProtocolVersion::RESP2),
-        "3" | "resp3" => Ok(ProtocolVersion::RESP3),
-        _ => Err(invalid("query", "`protocol` must be `resp2` or `resp3`")),
-    }
 }
 
 fn database(number: &str) -> Result<i64, LockError> {

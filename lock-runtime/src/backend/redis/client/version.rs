@@ -4,18 +4,19 @@ use redis::{RedisResult, cmd};
 
 use super::error::is_server_full;
 use super::multiplexer::Multiplexer;
-use super::reply::{field, pairs, text};
+use super::reply::{array, field, text};
 
 /// Returns true if the server is Redis or Valkey 7.0 or newer, and so has `SET … NX GET`. HELLO
 /// requires no permissions.
 ///
 /// Fails if the server has refused the connection. Without a password, this may be its first reply.
 pub(super) async fn has_set_nx_get(connection: &Multiplexer) -> RedisResult<bool> {
-    let fields = match connection.command(&cmd("HELLO")).await?.extract_error() {
+    let reply = match connection.command(&cmd("HELLO")).await?.extract_error() {
         Err(error) if is_server_full(&error) => return Err(error),
-        reply => reply.ok().and_then(pairs).unwrap_or_default(),
+        reply => reply.unwrap_or_default(),
     };
-    let text_of = |name| field(&fields, name).and_then(text).unwrap_or_default();
+    let fields = array(&reply).unwrap_or_default();
+    let text_of = |name| field(fields, name).and_then(text).unwrap_or_default();
     Ok(is_7_or_newer(&text_of("server"), &text_of("version")))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use crate::backend::redis::client::reply::{array, number, pairs};
+use crate::backend::redis::client::reply::{array, number};
 pub(crate) use crate::backend::redis::client::reply::{text, unexpected};
 use crate::backend::{Acquired, BackendResult, Fences, Notification, Record, Refusal, Released, Renewed};
 use crate::fence::Fence;
@@ -156,8 +156,8 @@ pub(super) fn held_lock(name: &str, reply: &Value) -> BackendResult<Option<HeldL
 }
 
 /// Parses the reply to PUBSUB NUMSUB: names of channels, each with its number of subscribers.
-pub(crate) fn subscriber_counts(reply: Value) -> Vec<usize> {
-    let fields = pairs(reply).unwrap_or_default();
+pub(crate) fn subscriber_counts(reply: &Value) -> Vec<usize> {
+    let fields = array(reply).unwrap_or_default();
     let count = |field| usize::try_from(number(field)?).ok();
     let counts = fields.iter().skip(1).step_by(2).map(count);
     counts.map(Option::unwrap_or_default).collect()

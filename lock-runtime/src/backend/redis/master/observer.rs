@@ -14,7 +14,7 @@ use super::view::{Event, Look, Standing, View};
 use crate::backend::net::settings::BackendSettings;
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::error::{classify, code};
-use crate::backend::redis::client::reply::{field, pairs, text};
+use crate::backend::redis::client::reply::{array, field, text};
 use crate::backend::redis::client::server_info::ServerInfo;
 use crate::backend::{Away, BackendError, BackendResult};
 use crate::background::clock::{BootInstant, Clock};
@@ -156,11 +156,8 @@ impl Observer {
             _ if report.persistence != Persistence::Managed || !self.view.borrow().checks_durability => {}
             Some(known @ (Persistence::Off | Persistence::Managed)) => report.persistence = known,
             _ => {
-                let settings = ask(command(("CONFIG", "GET", "appendonly")))
-                    .await?
-                    .ok()
-                    .and_then(pairs);
-                let value = settings.and_then(|settings| text(field(&settings, "appendonly")?));
+                let settings = ask(command(("CONFIG", "GET", "appendonly"))).await?.ok();
+                let value = settings.and_then(|settings| text(field(array(&settings)?, "appendonly")?));
                 if value.as_deref() == Some("no") {
                     report.persistence = Persistence::Off;
                 }

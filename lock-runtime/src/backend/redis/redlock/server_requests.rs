@@ -160,7 +160,7 @@ impl RedisBackend {
             command.arg(self.names().free_channel(name));
         }
         match self.run_beside_lock("", &command, timeout).await {
-            Ok(reply) => reply::subscriber_counts(reply),
+            Ok(reply) => reply::subscriber_counts(&reply),
             Err(failure) => {
                 tracing::debug!(reason = failure.reason, "could not count the waiters of a lock");
                 Vec::new()

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use redis::Value;
 
-use crate::backend::redis::client::reply::{field, pairs, text};
+use crate::backend::redis::client::reply::{field, text};
 use crate::backend::redis::master::view::{Standing, WORD_LASTS};
 use crate::background::clock::BootInstant;
 
@@ -51,10 +51,10 @@ impl Report {
     /// Takes the replies to GET-MASTER-ADDR-BY-NAME, SENTINEL MASTER and SENTINEL SENTINELS. If one
     /// of the last two is an error, its part of the report is empty.
     pub(super) fn parse(at: BootInstant, master: Address, details: Value, peers: Value) -> Self {
-        let details = Instance(pairs(details).unwrap_or_default());
+        let details = Instance(details.into_sequence().unwrap_or_default());
         let flags = details.text("flags").unwrap_or_default();
-        let peer = |fields| {
-            let peer = Instance(pairs(fields)?);
+        let peer = |fields: Value| {
+            let peer = Instance(fields.into_sequence().ok()?);
             Some((peer.address()?, peer.silence().map(|silence| at.minus(silence))))
         };
         let peers = peers.into_sequence().unwrap_or_default();
