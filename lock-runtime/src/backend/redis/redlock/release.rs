@@ -104,16 +104,6 @@ impl ServerRelease {
         let member = &self.servers.members[self.server];
         let value = self.claim.value.text();
         let request = member.release_script(self.claim.name(), value.as_bytes(), after, self.wake);
-        if let AfterRelease::TakenFor(remaining) = after
-            && let Err(failure) = member.record_ttl(remaining, timeout).await
-        {
-            // Only log the error: if the server is failing, the release below reports that.
-            tracing::debug!(
-                reason = failure.reason,
-                "could not store the lock's remaining hold time; if a Redlock server restarts, it may grant the lock \
-                 too early"
-            );
-        }
         let Some(pending_claim) = &self.pending_claim else {
             return member.release_vote(&request, timeout, None).await;
         };

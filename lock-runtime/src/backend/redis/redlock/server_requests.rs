@@ -143,14 +143,6 @@ impl RedisBackend {
         }
     }
 
-    /// Stores `ttl` as the longest ttl in use, unless this server already has a longer one. After a
-    /// restart, a server grants no locks until the longest ttl has elapsed.
-    pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> BackendResult<()> {
-        let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
-        let deadline = self.deadline(timeout)?;
-        self.0.topology.run("", &call, &deadline).await.map(drop)
-    }
-
     /// Returns, for each lock, how many managers are subscribed to its release. The result is empty
     /// if the request fails.
     pub(super) async fn count_subscribers(&self, names: &[&str], timeout: Duration) -> Vec<usize> {
