@@ -155,8 +155,7 @@ impl QuorumServers {
         }
     }
 
-    /// Reads the locks `names` from all servers, and returns those that a majority stores. Stops
-    /// waiting for slow servers once their replies cannot change the result.
+    /// Reads the locks `names` from all servers, and returns those that a majority stores.
     async fn read_page(&self, names: &[String]) -> BackendResult<Vec<HeldLock>> {
         if names.is_empty() {
             return Ok(Vec::new());
@@ -169,7 +168,7 @@ impl QuorumServers {
                 requests.next().await
             } else {
                 // A majority has replied, so wait only briefly for the next reply. Otherwise one
-                // unreachable server would delay every page of the lock listing.
+                // unreachable server would delay every page until its request times out.
                 let deadline = Deadline::after(&self.background()?, REPLY_GRACE);
                 deadline.limit(requests.next()).await.unwrap_or_default()
             };
@@ -177,14 +176,6 @@ impl QuorumServers {
                 Some(Ok(locks)) => replies.push(locks),
                 Some(Err(failure)) => failures.push(failure),
                 None => break,
-            }
-            let missing = requests.len();
-            let is_decided = |index: usize| {
-                let votes: Vec<_> = replies.iter().filter_map(|locks| locks.get(index)?.as_ref()).collect();
-                quorum::is_decided(&votes, missing, self.quorum())
-            };
-            if replies.len() >= self.quorum() && (0..names.len()).all(is_decided) {
-                break;
             }
         }
         drop(requests);

@@ -248,15 +248,6 @@ pub(super) fn held_by_majority(
     }))
 }
 
-/// Returns true if the outstanding replies cannot change who holds the lock. `missing` is the
-/// number of outstanding replies. `votes` has one entry for each server that has reported a holder
-/// so far.
-pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
-    let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
-    let most = votes.iter().map(|vote| same(&vote.lock.value)).max().unwrap_or(0);
-    most >= quorum || most + missing < quorum
-}
-
 /// Returns true if at least one server has deleted the lock. Fails if fewer than a majority
 /// replied.
 pub(super) fn any_deleted(replies: Vec<BackendResult<bool>>, quorum: usize) -> BackendResult<bool> {
