@@ -5,7 +5,7 @@ use lock_tests::{Proxy, RedisServer, Replication, within};
 use tracing::Level;
 
 use crate::collector::{self, until_warning};
-use crate::rewriting_proxy::{rewriting_proxy_url, with_clock_behind, with_version};
+use crate::rewriting_proxy::{rewriting_proxy_url, with_version};
 use crate::support::{CALL_LIMIT, assert_acquires, connect_error, enqueue, manager};
 
 /// Returns the warnings and errors that name this server.
@@ -58,17 +58,6 @@ async fn old_server_version_is_named_in_error_or_warning() {
 }
 
 #[tokio::test]
-async fn clock_skew_causes_warning() {
-    collector::install();
-    let server = RedisServer::start();
-    let url = rewriting_proxy_url(&server, with_clock_behind(3600));
-    let port = url.rsplit_once(':').unwrap().1.to_owned();
-    let manager = manager(&url, "one").await;
-    until_warning("the clock", |text| text.contains(&port) && text.contains("clock")).await;
-    assert_acquires(&manager, "job").await;
-}
-
-#[tokio::test]
 async fn connect_to_slow_server_finishes_within_limit() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
@@ -78,19 +67,13 @@ async fn connect_to_slow_server_finishes_within_limit() {
 }
 
 #[tokio::test]
-async fn unlimited_memory_and_envoy_time_format_cause_no_warning() {
+async fn eviction_policy_with_unlimited_memory_causes_no_warning() {
     collector::install();
     let server = RedisServer::start_with(|config| {
         config.set("maxmemory-policy", "allkeys-lru");
     });
-    // In Envoy's reply to `TIME`, the second number is the microseconds since 1970.
-    let url = rewriting_proxy_url(&server, |reply| match reply.strip_prefix("*2\r\n$10\r\n") {
-        Some(time) => format!("*2\r\n$10\r\n{0}\r\n$16\r\n{0}500000\r\n", &time[..10]),
-        None => reply,
-    });
-    assert_acquires(&manager(&url, "one").await, "job").await;
-    let address = url.trim_start_matches("redis://");
-    assert!(!collector::texts(Level::WARN).iter().any(|text| text.contains(address)));
+    assert_acquires(&manager(&server.url(), "one").await, "job").await;
+    assert_eq!(warnings_of(&server), [""; 0]);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! A proxy that rewrites replies, for example to fake a server's version or clock.
+//! A proxy that rewrites replies, for example to fake a server's version.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -91,17 +91,4 @@ fn rewrite_first_replica(reply: String, rewrite: fn(&str) -> String) -> String {
         None => line.to_owned(),
     };
     reply.split("\r\n").map(rewrite_line).collect::<Vec<_>>().join("\r\n")
-}
-
-/// Subtracts `seconds` from the reply to `TIME`.
-pub(crate) fn with_clock_behind(seconds: u64) -> impl Fn(String) -> String + Clone + Send + 'static {
-    move |reply| {
-        let Some(start) = reply.find("*2\r\n$10\r\n").map(|start| start + "*2\r\n$10\r\n".len()) else {
-            return reply;
-        };
-        let Ok(time) = reply[start..start + 10].parse::<u64>() else {
-            return reply;
-        };
-        format!("{}{}{}", &reply[..start], time - seconds, &reply[start + 10..])
-    }
 }

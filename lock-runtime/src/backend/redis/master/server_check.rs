@@ -3,32 +3,25 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::OptionFuture;
-use redis::{Cmd, Value, cmd};
+use redis::{Cmd, Value};
 use tokio::sync::watch;
 
 use super::observer::{Observer, Occasion};
 use crate::backend::redis::client::batch::command;
 use crate::backend::redis::client::connection::{CommandError, parse_error};
 use crate::backend::redis::client::endpoint::{Endpoint, ServerLocator};
-use crate::backend::redis::client::error::{classify, is_forbidden, redis_error};
+use crate::backend::redis::client::error::{classify, is_forbidden};
 use crate::backend::redis::client::hash_slot::SLOTS;
 use crate::backend::redis::client::multiplexer::Multiplexer;
-use crate::backend::redis::client::reply::{text, unexpected};
 use crate::backend::redis::client::server_info::ServerInfo;
 use crate::backend::redis::key_names::KeyNames;
 use crate::backend::redis::scripts::{DELETE_PROBES, RENEW};
 use crate::backend::{BackendError, BackendFuture, BackendResult, BoxFuture, runtime_ended};
 use crate::background::random::random_id;
 use crate::background::runtime::RuntimeRef;
-use crate::duration::millis;
 
-/// A warning is logged if the server's clock differs from ours by more than this. Leases do not
-/// depend on the server's clock. Fencing tokens are derived from it, so a wrong clock can make them
-/// decrease after a failover.
-const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// The oldest Redis version in which a script may write after calling TIME.
 const OLDEST_VERSION: u32 = 5;
 /// How many random test keys are written to detect a proxy that spreads keys over several servers.
@@ -73,26 +66,13 @@ impl CheckedLocator {
             return look.await?.map(drop);
         }
         let scripts = self.check_scripts(server, connection);
-        let (scripts, info, clock) = tokio::join!(biased; scripts, look, clock_difference(connection));
+        let (scripts, info) = tokio::join!(biased; scripts, look);
         match scripts {
             Err(failure) if self.is_operator && is_forbidden(&failure) => return info?.map(drop),
             scripts => scripts?,
         }
         if let Some(info) = info?? {
             check_server_info(server, &info)?;
-        }
-        match clock {
-            Ok(difference) if difference > MAX_CLOCK_DIFFERENCE => tracing::warn!(
-                server,
-                difference_ms = millis(difference),
-                "the Redis server's clock differs from this machine's clock; synchronize both with NTP"
-            ),
-            Ok(_) => {}
-            // TIME is the last command, so a proxy may have closed the connection for any other.
-            Err(failure) if is_closed(&failure) => return Err(failure),
-            Err(BackendError { reason, .. }) => {
-                tracing::info!(server, reason, "the server's clock could not be checked")
-            }
         }
         self.is_compatible.store(true, Ordering::Relaxed);
         Ok(())
@@ -199,11 +179,6 @@ async fn check_scripts_reach_all_keys(
     }
 }
 
-/// Returns true if the connection was closed, as opposed to an error reply or a timeout.
-fn is_closed(failure: &BackendError) -> bool {
-    redis_error(failure).is_some_and(|error| error.code().is_none())
-}
-
 async fn send(connection: &Multiplexer, command: Cmd) -> Result<Value, CommandError> {
     match connection.command(&command).await {
         Ok(Value::ServerError(error)) => Err(parse_error(error.into())),
@@ -235,52 +210,4 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
         );
     }
     Ok(())
-}
-
-/// A lower bound on the difference between the server's clock and ours.
-async fn clock_difference(connection: &Multiplexer) -> BackendResult<Duration> {
-    let before = SystemTime::now();
-    let reply = send(connection, cmd("TIME")).await?;
-    let after = SystemTime::now();
-    let server_time = parse_time(&reply).ok_or_else(|| unexpected(&reply))?;
-    // The server read its clock at some point between `before` and `after`, so only a server time
-    // outside that interval proves a difference.
-    let behind = before.duration_since(server_time).unwrap_or_default();
-    let ahead = server_time.duration_since(after).unwrap_or_default();
-    Ok(behind.max(ahead))
-}
-
-fn parse_time(reply: &Value) -> Option<SystemTime> {
-    let Value::Array(parts) = reply else { return None };
-    let mut numbers = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
-    let seconds = numbers.next()??;
-    let micros = numbers.next()??;
-    // Envoy counts `micros` from 1970 instead of from the last full second, hence the modulo.
-    UNIX_EPOCH
-        .checked_add(Duration::from_secs(seconds))?
-        .checked_add(Duration::from_micros(micros % 1_000_000))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse(seconds: &str, micros: &str) -> Option<SystemTime> {
-        let number = |text: &str| Value::BulkString(text.into());
-        parse_time(&Value::Array(vec![number(seconds), number(micros)]))
-    }
-
-    #[test]
-    fn server_time_is_parsed() {
-        let expected = UNIX_EPOCH + Duration::new(1_700_000_000, 5_000);
-        assert_eq!(parse("1700000000", "5"), Some(expected));
-    }
-
-    #[test]
-    fn invalid_time_is_rejected() {
-        assert_eq!(parse("18446744073709551615", "0"), None);
-        assert_eq!(parse("soon", "0"), None);
-        assert_eq!(parse_time(&Value::Nil), None);
-        assert_eq!(parse_time(&Value::Array(Vec::new())), None);
-    }
 }
