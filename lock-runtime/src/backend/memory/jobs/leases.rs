@@ -132,7 +132,7 @@ impl JobTable {
                     self.end_lease(id, &JobResult::HandedBack, 1, now);
                 }
             }
-            if self.is_dead(id) {
+            if matches!(self.phase(id), Some(JobPhase::Dead { .. })) {
                 dead.extend(self.dead_job(id));
             }
         }
