@@ -93,6 +93,37 @@ async fn failing_calls_in_outage_send_only_one_acquire() {
     assert_eq!(store.state().requests.iter().filter(is_for_key).count(), 1);
 }
 
+/// The circuit breaker stays closed, because the other keys work.
+#[tokio::test]
+async fn key_that_hangs_gets_no_further_acquire() {
+    let store = TestStore::default();
+    store.state().faulty_key = Some("stuck");
+    store.break_down(Fault::Hangs);
+    let locks = manager(&store).await;
+    let call = || tokio::time::timeout(ms(200), locks.lock("stuck").ttl(LONG).try_acquire());
+    let is_released = async || {
+        drop(call().await);
+        store.count(Method::Release) > 0
+    };
+    eventually("the first release", TIMEOUT, is_released).await;
+    let is_for_key = |(method, token): &&(_, String)| *method == Method::Acquire && !token.contains("\tprobe\t");
+    let acquires = || store.state().requests.iter().filter(is_for_key).count();
+    let before = acquires();
+    for _ in 0..5 {
+        assert!(!matches!(call().await, Ok(Ok(_))));
+    }
+    assert_eq!(acquires(), before);
+}
+
+#[tokio::test]
+async fn refused_release_of_failed_acquire_does_not_block_its_key() {
+    let store = TestStore::default();
+    store.inject(Method::Acquire, Fault::Fails, 1);
+    store.inject(Method::Release, Fault::Refuses, usize::MAX);
+    let locks = manager(&store).await;
+    drop(locks.lock("a").ttl(LONG).wait(TIMEOUT).acquire().await.unwrap());
+}
+
 /// The second request races with the cleanup of the first. A store's refusal does not name the
 /// holder, so the manager cannot recognize its own token.
 #[tokio::test]

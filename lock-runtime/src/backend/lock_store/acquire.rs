@@ -89,10 +89,11 @@ impl Acquire {
         // up in an outage, send no further acquire until the store has answered the last one.
         let failed_token = key.failed_token.lock().as_ref().and_then(Weak::upgrade);
         if let Some(token) = failed_token {
-            client
-                .call(self.timeout, client.store.release(&key.name, &token))
-                .await?;
-            *key.failed_token.lock() = None;
+            match client.call(self.timeout, client.store.release(&key.name, &token)).await {
+                Err(error) if !error.kind.is_final() => return Err(error),
+                // A release that can never succeed must not block the key.
+                Ok(_) | Err(_) => *key.failed_token.lock() = None,
+            }
         }
         let requested = self.clock.now();
         if let Some(pause) = key.turn.lock().pause_left(&self.request, requested) {
@@ -154,6 +155,10 @@ impl Acquire {
         Ok(result)
     }
 
+    fn record_failure(&self) {
+        *self.key.failed_token.lock() = Some(Arc::downgrade(&self.token));
+    }
+
     fn release(&self) -> Release {
         Release::new(&self.shared, Arc::clone(&self.key), Arc::clone(&self.token))
     }
@@ -199,7 +204,7 @@ impl Drop for CleanupGuard<'_> {
         let late = if let Some(task) = task {
             LateRequest::Before(Box::pin(release_after(task, Arc::clone(acquire))))
         } else {
-            *acquire.key.failed_token.lock() = Some(Arc::downgrade(&acquire.token));
+            acquire.record_failure();
             LateRequest::Possible
         };
         // The store may still grant the lock, whose ttl begins only then.
@@ -215,6 +220,9 @@ async fn release_after(task: Task, acquire: Arc<Acquire>) -> BackendResult<Relea
     match deadline(&acquire.shared.client.runtime, timeout)?.limit(task).await {
         Ok(Ok(Ok(Acquired::Granted { .. }))) => acquire.release().send(AfterRelease::Nothing, timeout).await,
         Ok(Ok(reply)) if !acquire.may_hold(&reply) => Ok(Released::Missing),
-        Ok(_) | Err(_) => Err(no_reply()),
+        Ok(_) | Err(_) => {
+            acquire.record_failure();
+            Err(no_reply())
+        }
     }
 }
