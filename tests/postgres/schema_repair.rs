@@ -258,6 +258,21 @@ async fn connect_builds_no_index_on_table_that_exists_and_warns() {
 }
 
 #[tokio::test]
+async fn connect_does_not_wait_for_operator_who_builds_index() {
+    let database = TestDatabase::new();
+    let operator = session(&database.url(), SCHEMA).await;
+    database.sql("DROP INDEX distributed_lock.job_token_idx");
+    // The script holds this lock while it runs.
+    let lock = "SELECT pg_advisory_lock(1819239274, 0), pg_advisory_lock(1819239274, hashtext('distributed_lock'))";
+    operator.batch_execute(&in_schema(lock)).await.unwrap();
+    hold(&connect(&database.url()).await, "a")
+        .await
+        .release()
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
 async fn errors_say_how_to_restore_primary_key_and_column() {
     let database = TestDatabase::new();
     let owner = session(&database.url(), SCHEMA).await;

@@ -194,7 +194,9 @@ impl Connector {
         if creates_tables && !publications.is_empty() {
             return Err(schema_refusals::published(&publications));
         }
-        if let Err(mut failure) = CURRENT.install(connection).await {
+        // Only an operator builds indexes, and keeps other installations waiting meanwhile.
+        let has_work = installed == Installed::Older || !missing.iter().all(|object| is_index(object));
+        if has_work && let Err(mut failure) = CURRENT.install(connection).await {
             if !is_absent && !tables.is_empty() {
                 failure.reason = format!("missing tables: `{}`; {}", tables.join("`, `"), failure.reason);
             }
