@@ -55,11 +55,7 @@ impl Backend for MemoryBackend {
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
             #[cfg(feature = "queue")]
-            jobs: Some(Arc::new(jobs::MemoryJobBackend::new(
-                Arc::clone(&self.store.locks),
-                self.store.jobs(namespace),
-                namespace,
-            ))),
+            jobs: Some(self.store.jobs(namespace)),
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
             records: Some(Arc::clone(&self) as _),

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 #[cfg(feature = "queue")]
-use super::jobs::NamespaceJobs;
+use super::jobs::MemoryJobBackend;
 use super::locks::LockTable;
 #[cfg(feature = "queue")]
 use crate::sync::Mutex;
@@ -14,13 +14,13 @@ use crate::sync::Mutex;
 pub(super) struct Store {
     pub(super) locks: Arc<LockTable>,
     #[cfg(feature = "queue")]
-    jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
+    jobs: Mutex<HashMap<String, Arc<MemoryJobBackend>>>,
 }
 
 #[cfg(feature = "queue")]
 impl Store {
-    pub(super) fn jobs(&self, namespace: &str) -> Arc<NamespaceJobs> {
-        let mut jobs = self.jobs.lock();
-        Arc::clone(jobs.entry(namespace.to_owned()).or_default())
+    pub(super) fn jobs(&self, namespace: &str) -> Arc<MemoryJobBackend> {
+        let create = || Arc::new(MemoryJobBackend::new(Arc::clone(&self.locks), namespace));
+        Arc::clone(self.jobs.lock().entry(namespace.to_owned()).or_insert_with(create))
     }
 }

@@ -24,31 +24,20 @@ use crate::duration::millis;
 use crate::key::RESERVED_PREFIX;
 use crate::sync::Mutex;
 
+/// The jobs of one namespace.
 pub(crate) struct MemoryJobBackend {
     locks: Arc<LockTable>,
-    jobs: Arc<NamespaceJobs>,
+    table: Mutex<JobTable>,
+    origin: Origin,
     channel: String,
 }
 
-pub(super) struct NamespaceJobs {
-    table: Mutex<JobTable>,
-    origin: Origin,
-}
-
-impl Default for NamespaceJobs {
-    fn default() -> Self {
-        Self {
-            table: Mutex::default(),
-            origin: Origin::now(Clock::for_caller()),
-        }
-    }
-}
-
 impl MemoryJobBackend {
-    pub(super) fn new(locks: Arc<LockTable>, jobs: Arc<NamespaceJobs>, namespace: &str) -> Self {
+    pub(super) fn new(locks: Arc<LockTable>, namespace: &str) -> Self {
         Self {
             locks,
-            jobs,
+            table: Mutex::default(),
+            origin: Origin::now(Clock::for_caller()),
             channel: format!("{namespace}{RESERVED_PREFIX}{{queue}}"),
         }
     }
@@ -56,9 +45,9 @@ impl MemoryJobBackend {
     /// Calls `step` with the locked job table and the current time in Unix milliseconds. Then
     /// unlocks the table, and sends the notifications that `step` has collected.
     fn step<'a, T: Send + 'a>(&self, step: impl FnOnce(&mut JobTable, u64) -> T) -> BackendFuture<'a, T> {
-        let mut table = self.jobs.table.lock();
+        let mut table = self.table.lock();
         let now = Clock::for_caller().now();
-        let now = self.jobs.origin.unix_time(now, Duration::as_millis);
+        let now = self.origin.unix_time(now, Duration::as_millis);
         table.admit_scheduled(now);
         let reply = step(&mut table, now);
         let notifications = std::mem::take(&mut table.notifications);
