@@ -1,13 +1,11 @@
 //! Opens connections to a server, given its address, credentials and TLS settings.
 
 use std::error::Error;
-use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use futures_util::TryFutureExt;
 use redis::aio::PubSub;
 use redis::{RedisConnectionInfo, RedisError};
 use tokio::sync::watch;
@@ -133,7 +131,7 @@ impl Endpoint {
     /// Opens a connection for subscriptions. Has no timeout.
     pub(crate) async fn subscribe(&self) -> BackendResult<PubSub> {
         let login = self.login().await?;
-        let stream = self.open_stream(None).await?;
+        let stream = self.secure(self.open_socket().await?).await?;
         let connected = PubSub::new(&login, stream).await;
         connected.map_err(|error| self.login_failure(error))
     }
@@ -156,13 +154,16 @@ impl Endpoint {
     }
 
     async fn open_multiplexed(&self, login: &RedisConnectionInfo, deadline: Instant) -> BackendResult<Multiplexer> {
-        let stream = self.open_stream(Some(deadline)).await?;
-        let opening = Multiplexer::open(stream, login).map_err(|error| self.login_failure(error));
-        with_deadline(Some(deadline), opening, || self.connect_timeout()).await
+        let timed_out = |_| self.connect_timeout();
+        let socket = timeout_at(deadline, self.open_socket()).await.map_err(timed_out)??;
+        let secured = timeout_at(deadline, self.secure(socket)).await;
+        let stream = secured.map_err(|_| self.handshake_timeout())??;
+        let opened = timeout_at(deadline, Multiplexer::open(stream, login)).await;
+        opened.map_err(timed_out)?.map_err(|error| self.login_failure(error))
     }
 
-    async fn open_stream(&self, deadline: Option<Instant>) -> BackendResult<Box<dyn Stream>> {
-        let stream = with_deadline(deadline, self.open_socket(), || self.connect_timeout()).await?;
+    /// Performs the TLS handshake, if the endpoint uses TLS.
+    async fn secure(&self, stream: Box<dyn Stream>) -> BackendResult<Box<dyn Stream>> {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
@@ -171,27 +172,14 @@ impl Endpoint {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),
         };
-        let handshake = async {
-            let secured = tls.connect(host, stream).await;
-            secured.map_err(|error| match tls::advice(&error) {
-                Some(advice) => BackendError {
-                    away: Away::No,
-                    ..self.connect_failure(origin, advice, error)
-                },
-                None => self.connect_failure(origin, "TLS failed", error),
-            })
-        };
-        let on_timeout = || {
-            BackendError::transient(
-                Away::Silent,
-                format!(
-                    "cannot connect to {}: the server did not reply to the TLS handshake; if it does not use TLS on this \
-                 port, begin the URL with `redis` instead of `rediss`",
-                    self.address
-                ),
-            )
-        };
-        with_deadline(deadline, handshake, on_timeout).await
+        let secured = tls.connect(host, stream).await;
+        secured.map_err(|error| match tls::advice(&error) {
+            Some(advice) => BackendError {
+                away: Away::No,
+                ..self.connect_failure(origin, advice, error)
+            },
+            None => self.connect_failure(origin, "TLS failed", error),
+        })
     }
 
     async fn open_socket(&self) -> BackendResult<Box<dyn Stream>> {
@@ -268,6 +256,15 @@ impl Endpoint {
         let reason = format!("timed out while connecting to {}{origin}", self.address);
         BackendError { reason, ..failure }
     }
+
+    fn handshake_timeout(&self) -> BackendError {
+        let reason = format!(
+            "cannot connect to {}: the server did not reply to the TLS handshake; if it does not use TLS on this \
+             port, begin the URL with `redis` instead of `rediss`",
+            self.address
+        );
+        BackendError::transient(Away::Silent, reason)
+    }
 }
 
 fn socket_problem(error: &io::Error) -> &'static str {
@@ -278,17 +275,6 @@ fn socket_problem(error: &io::Error) -> &'static str {
              setting `unixsocketperm`"
         }
         _ => "the server cannot be reached",
-    }
-}
-
-async fn with_deadline<T>(
-    deadline: Option<Instant>,
-    step: impl Future<Output = BackendResult<T>>,
-    on_timeout: impl FnOnce() -> BackendError,
-) -> BackendResult<T> {
-    match deadline {
-        None => step.await,
-        Some(deadline) => timeout_at(deadline, step).await.unwrap_or_else(|_| Err(on_timeout())),
     }
 }
 
