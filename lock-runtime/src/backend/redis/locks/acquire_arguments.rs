@@ -1,7 +1,5 @@
 //! The arguments of `lua/acquire.lua`, in their order.
 
-use redis::{RedisWrite, ToRedisArgs};
-
 use super::{micros, millis};
 use crate::backend::redis::master::script_call::ScriptCall;
 use crate::backend::{AcquireRequest, Claim, WaitsFor};
@@ -17,14 +15,14 @@ pub(super) fn append(script: ScriptCall, claim: &Claim, request: &AcquireRequest
     let Some(queue) = request.queue else {
         return script;
     };
-    // Without an arrival, the script takes the time from `waited_us`.
-    let arrival = OrEmpty(queue.arrival);
+    // If this is empty, the script takes the time from `waited_us`.
+    let arrival = queue.arrival.map(|arrival| arrival.to_string()).unwrap_or_default();
     // The only key on which the claim waits, counted from 1. No key has the number 0.
-    let only_key = OrEmpty(match queue.waits_for {
-        WaitsFor::All => None,
-        WaitsFor::Key(index) => Some(index + 1),
-        WaitsFor::Nothing => Some(0),
-    });
+    let only_key = match queue.waits_for {
+        WaitsFor::All => String::new(),
+        WaitsFor::Key(index) => (index + 1).to_string(),
+        WaitsFor::Nothing => "0".to_owned(),
+    };
     let position_ms = millis(queue.position_ttl + queue.sleep);
     let awake_ms = millis(queue.position_ttl);
     // How many fencing tokens a release grants the waiter. With 0, it only tells it to ask.
@@ -33,16 +31,4 @@ pub(super) fn append(script: ScriptCall, claim: &Claim, request: &AcquireRequest
         .arg((arrival, only_key, queue.only_looks))
         .arg((position_ms, awake_ms, granted_fences))
         .arg((queue.calls, queue.request_number, channel))
-}
-
-/// Sends `None` as an empty text, so that the later arguments keep their places.
-struct OrEmpty<T>(Option<T>);
-
-impl<T: ToRedisArgs> ToRedisArgs for OrEmpty<T> {
-    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
-        match &self.0 {
-            Some(value) => value.write_redis_args(out),
-            None => out.write_arg(b""),
-        }
-    }
 }
