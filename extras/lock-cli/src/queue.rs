@@ -193,7 +193,7 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
     }
     match change {
         QueueChange::Retry { id: Some(id), .. } => {
-            let retry = async |_: &str, queue: &Queue| queue.retry(id).await.map(u64::from);
+            let retry = async |queue: &Queue| queue.retry(id).await.map(u64::from);
             let exit = change_each(&queues, "retried", as_json, retry).await?;
             if exit == Exit::NothingDone {
                 eprintln!("{}", why_not_retried(server, &queues, id).await?);
@@ -201,18 +201,14 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
             Ok(exit)
         }
         QueueChange::Retry { id: None, yes, .. } => {
-            let dead = DeadLetters::find(&queues).await?;
-            if let Some(dead) = &dead
-                && !yes
-                && !dead.confirm(server, "retry the dead letters", "Run all of them again?")?
-            {
-                return Ok(Exit::NothingDone);
-            }
-            let retry = async |name: &str, queue: &Queue| match &dead {
-                Some(dead) if dead.namespace == name => admin::retry_all_at(queue, dead.counted_at).await,
-                _ => Ok(0),
+            let count = match DeadLetters::find(&queues).await? {
+                Some(dead) if yes || dead.confirm(server, "retry the dead letters", "Run all of them again?")? => {
+                    admin::retry_all_at(&queues[&dead.namespace], dead.counted_at).await?
+                }
+                Some(_) => return Ok(Exit::NothingDone),
+                None => 0,
             };
-            let exit = change_each(&queues, "retried", as_json, retry).await?;
+            let exit = report_count(count, "retried", as_json)?;
             if exit == Exit::NothingDone {
                 eprintln!(
                     "there are no dead letters {server}; to run the next attempt of a retrying job now, write \
@@ -222,35 +218,26 @@ pub(crate) async fn change(server: &Server, change: QueueChange, as_json: bool) 
             Ok(exit)
         }
         QueueChange::Cancel { id: Some(id), .. } => {
-            change_each(&queues, "deleted", as_json, async |_, queue| cancel(queue, id).await).await
+            change_each(&queues, "deleted", as_json, async |queue| cancel(queue, id).await).await
         }
         QueueChange::Cancel { id: None, yes, .. } => {
-            let backlog = Backlog::find(&queues).await?;
-            if let Some(backlog) = &backlog
-                && !yes
-                && !backlog.confirm(server)?
-            {
-                return Ok(Exit::NothingDone);
-            }
-            let cancel = async |name: &str, queue: &Queue| match &backlog {
-                Some(backlog) if backlog.namespace == name => backlog.cancel(queue).await,
-                _ => Ok(0),
+            let count = match Backlog::find(&queues).await? {
+                Some(backlog) if yes || backlog.confirm(server)? => backlog.cancel(&queues[&backlog.namespace]).await?,
+                Some(_) => return Ok(Exit::NothingDone),
+                None => 0,
             };
-            change_each(&queues, "deleted", as_json, cancel).await
+            report_count(count, "deleted", as_json)
         }
         QueueChange::Purge { older_than, yes } => {
-            let dead = DeadLetters::find(&queues).await?;
-            if let Some(dead) = &dead
-                && !yes
-                && !dead.confirm(server, "delete the dead letters", &purge_question(older_than))?
-            {
-                return Ok(Exit::NothingDone);
-            }
-            let purge = async |name: &str, queue: &Queue| match &dead {
-                Some(dead) if dead.namespace == name => admin::purge_at(queue, dead.counted_at, older_than).await,
-                _ => Ok(0),
+            let question = purge_question(older_than);
+            let count = match DeadLetters::find(&queues).await? {
+                Some(dead) if yes || dead.confirm(server, "delete the dead letters", &question)? => {
+                    admin::purge_at(&queues[&dead.namespace], dead.counted_at, older_than).await?
+                }
+                Some(_) => return Ok(Exit::NothingDone),
+                None => 0,
             };
-            change_each(&queues, "deleted", as_json, purge).await
+            report_count(count, "deleted", as_json)
         }
     }
 }
@@ -260,16 +247,20 @@ async fn change_each(
     queues: &BTreeMap<String, Queue>,
     done: &str,
     as_json: bool,
-    change: impl AsyncFn(&str, &Queue) -> Result<u64, LockError>,
+    change: impl AsyncFn(&Queue) -> Result<u64, LockError>,
 ) -> Result<Exit, CliError> {
     let mut count = 0;
-    for (name, queue) in queues {
-        count += change(name, queue).await.inspect_err(|_| {
+    for queue in queues.values() {
+        count += change(queue).await.inspect_err(|_| {
             if count > 0 {
                 eprintln!("at least {count} {done} before this error");
             }
         })?;
     }
+    report_count(count, done, as_json)
+}
+
+fn report_count(count: u64, done: &str, as_json: bool) -> Result<Exit, CliError> {
     report(as_json, &json!({ "jobs": count }), &format!("{count} {done}"))?;
     Ok(if count == 0 { Exit::NothingDone } else { Exit::Success })
 }
