@@ -88,7 +88,17 @@ impl Overview {
     pub(crate) fn counts_json(&self) -> impl Iterator<Item = Value> {
         self.counts.iter().map(|(namespace, counts)| {
             let problem = self.problems.iter().find(|(name, _)| name == namespace);
-            counts_json(namespace, counts, problem.map(|(_, text)| text.as_str()))
+            json!({
+                "namespace": namespace,
+                "due": counts.due,
+                "oldest_due_seconds": counts.oldest_due.map(|age| age.as_secs()),
+                "retrying": counts.retrying,
+                "running": counts.running,
+                "unsupported": counts.unsupported,
+                "dead": counts.dead,
+                "scheduled": counts.scheduled,
+                "problem": problem.map(|(_, text)| text),
+            })
         })
     }
 }
@@ -304,20 +314,6 @@ fn purge_question(older_than: Duration) -> String {
 
 pub(crate) fn count_unfinished(counts: &QueueCounts) -> u64 {
     counts.due + counts.retrying + counts.running + counts.unsupported
-}
-
-fn counts_json(namespace: &str, counts: &QueueCounts, problem: Option<&str>) -> Value {
-    json!({
-        "namespace": namespace,
-        "due": counts.due,
-        "oldest_due_seconds": counts.oldest_due.map(|age| age.as_secs()),
-        "retrying": counts.retrying,
-        "running": counts.running,
-        "unsupported": counts.unsupported,
-        "dead": counts.dead,
-        "scheduled": counts.scheduled,
-        "problem": problem,
-    })
 }
 
 /// A job counts as running until a worker takes it over, so one whose lease has ended is due.
