@@ -31,6 +31,9 @@ use crate::sync::Mutex;
 /// How long a suspect job is postponed while this worker runs another one. A job is suspect if two
 /// workers have died while holding it.
 const SUSPECT_DELAY: Duration = Duration::from_millis(500);
+/// The maximum retry delay for a job that could not start because of an error, such as an outage.
+/// It is short, so that the job starts soon after the outage ends.
+const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 const NO_MESSAGE: &str = "the job panicked without a message";
 pub(super) const SUSPECT_ERROR: &str = "this job may have crashed a worker, because its `job_ttl` expired in an \
     earlier run; a worker runs only one such job at a time";
@@ -195,11 +198,19 @@ async fn run_function(context: &WorkerContext, admission: &Arc<Admission>, paylo
             }
         },
     };
+    let backoff = retry_delay(job.delay, job.attempts_made);
     match decide(ending, admission.circumstances()) {
         Verdict::Done => JobResult::Done,
-        Verdict::UseAttempt => JobResult::again(cause, job, &error),
+        Verdict::UseAttempt => JobResult::Retry {
+            delay: with_jitter(backoff),
+            cause: cause.name().to_owned(),
+            error: storable(&error),
+        },
         Verdict::Dead => JobResult::dead(cause, &error),
-        Verdict::Postpone => JobResult::postponed(job, &error),
+        Verdict::Postpone => JobResult::Postponed {
+            delay: with_jitter(backoff.min(MAX_OUTAGE_DELAY)),
+            error: Some(storable(&error)),
+        },
         Verdict::HandBack => {
             if let Ending::Failed = ending {
                 telemetry::failed_in_shutdown(&context.manager.0.context, job, &storable(&error));
@@ -219,10 +230,6 @@ fn ending_of_refusal(error: &LockError, job: &LeasedJob) -> Ending {
     }
 }
 
-/// The maximum retry delay for a job that could not start because of an error, such as an outage.
-/// It is short, so that the job starts soon after the outage ends.
-const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
-
 impl JobResult {
     fn dead(cause: FailureReason, error: &str) -> Self {
         Self::Dead {
@@ -233,24 +240,6 @@ impl JobResult {
 
     fn unsupported(cause: FailureReason, error: &str) -> Self {
         Self::Unsupported {
-            cause: cause.name().to_owned(),
-            error: storable(error),
-        }
-    }
-
-    /// Reschedules a job whose body did not start, without using up an attempt.
-    fn postponed(job: &LeasedJob, error: &str) -> Self {
-        Self::Postponed {
-            delay: with_jitter(retry_delay(job.delay, job.attempts_made).min(MAX_OUTAGE_DELAY)),
-            error: Some(storable(error)),
-        }
-    }
-
-    /// Schedules a retry of the job. If this was its last attempt, the job becomes a dead letter
-    /// with `cause` instead.
-    fn again(cause: FailureReason, job: &LeasedJob, error: &str) -> Self {
-        Self::Retry {
-            delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
             cause: cause.name().to_owned(),
             error: storable(error),
         }
