@@ -122,12 +122,6 @@ impl<T: Clone> Timer<T> {
         Some(entry.value)
     }
 
-    /// Calls `find` on the values while holding the mutex, and returns the first `Some`.
-    pub(crate) fn find_map<U>(&self, find: impl Fn(&T) -> Option<U>) -> Option<U> {
-        let state = self.state.lock();
-        state.entries.iter().find_map(|(_, entry)| find(&entry.value))
-    }
-
     pub(crate) fn values(&self) -> Vec<T> {
         let state = self.state.lock();
         state.entries.iter().map(|(_, entry)| entry.value.clone()).collect()

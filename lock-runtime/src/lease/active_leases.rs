@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use tokio::task::unconstrained;
-use uuid::Uuid;
 
 use crate::backend::outbox::entries::Entries;
 use crate::backend::{Claim, Successor};
@@ -13,7 +12,6 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::{BackgroundRuntime, boxed};
 use crate::background::task::{Executor, Task};
 use crate::context::ManagerContext;
-use crate::fence::Fence;
 use crate::key::Keys;
 use crate::lease::renewal;
 use crate::lease::state::{HandOffBudget, LeaseInner};
@@ -128,11 +126,6 @@ impl ActiveLeases {
             lease.renew_now(now);
             self.timer.update([lease]);
         }
-    }
-
-    pub(crate) fn fence_of(&self, token: Uuid) -> Option<Fence> {
-        let fence = |lease: &Arc<LeaseInner>| (lease.claim.value.token == token).then(|| lease.fence);
-        self.timer.inner.find_map(fence)
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<LeaseInner>> {

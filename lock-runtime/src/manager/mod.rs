@@ -200,8 +200,8 @@ impl LockManager {
     }
 
     fn own_fence(&self, token: Uuid) -> Option<Fence> {
-        let mut acquirers = self.0.acquirers().into_iter();
-        acquirers.find_map(|acquirer| acquirer.active_leases.fence_of(token))
+        let lease = self.0.leases().find(|lease| lease.claim.value.token == token)?;
+        Some(lease.fence)
     }
 
     /// Maps the owner tokens of this manager's leases to their fencing tokens.
