@@ -69,11 +69,7 @@ impl Namespaces {
     /// Returns the holders of the locks `names` in `namespace`. Free locks are left out.
     pub async fn holders(&self, namespace: &str, names: &[String]) -> Result<Vec<Holder>, LockError> {
         let held = self.all.read(namespace, names).await.map_err(unavailable)?;
-        let holders = held.into_iter().map(|held| {
-            let mut key = Key::from(held.name.strip_prefix(namespace).unwrap_or(&held.name));
-            key.set_namespace(namespace);
-            Holder::new(key, held, |_| None)
-        });
+        let holders = held.into_iter().map(|held| Holder::listed(namespace, held, |_| None));
         Ok(holders.collect())
     }
 

@@ -310,6 +310,13 @@ impl Holder {
         }
     }
 
+    /// Like [`new`](Self::new), for a lock from a listing of `namespace`.
+    pub(crate) fn listed(namespace: &str, held: HeldLock, own_fence: impl FnOnce(Uuid) -> Option<Fence>) -> Self {
+        let mut key = Key::from(held.name.strip_prefix(namespace).unwrap_or(&held.name));
+        key.set_namespace(namespace);
+        Self::new(key, held, own_fence)
+    }
+
     /// Builds a `Holder` from the backend's reply. `own_fence` returns the fencing token if this
     /// manager holds the lock.
     pub(crate) fn new(key: Key, held: HeldLock, own_fence: impl FnOnce(Uuid) -> Option<Fence>) -> Self {

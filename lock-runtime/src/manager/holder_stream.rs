@@ -1,6 +1,5 @@
 //! `Holders`: the stream of all held locks.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,12 +7,10 @@ use std::task::{Context, Poll};
 
 use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use tokio::task::unconstrained;
-use uuid::Uuid;
 
 use crate::error::LockError;
-use crate::fence::Fence;
 use crate::hold::refusals;
-use crate::holder::{HeldLock, Holder};
+use crate::holder::Holder;
 use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::Caller;
@@ -43,7 +40,7 @@ impl Holders {
             let holders = pages.map_ok(move |page| {
                 let namespace = namespace.clone();
                 let fences = Arc::clone(&fences);
-                stream::iter(page).map(move |held| Ok(holder(held, &namespace, &fences)))
+                stream::iter(page).map(move |held| Ok(Holder::listed(&namespace, held, |id| fences.get(&id).copied())))
             });
             Ok(holders.map_err(|error| error.into_lock_error_for(None)).try_flatten())
         };
@@ -78,12 +75,6 @@ impl Holders {
         // the budget, so the stream could stay pending forever.
         unconstrained(StreamExt::next(self)).await
     }
-}
-
-fn holder(held: HeldLock, namespace: &str, fences: &HashMap<Uuid, Fence>) -> Holder {
-    let mut key = Key::from(held.name.strip_prefix(namespace).unwrap_or(&held.name));
-    key.set_namespace(namespace);
-    Holder::new(key, held, |token| fences.get(&token).copied())
 }
 
 impl Stream for Holders {
