@@ -228,9 +228,7 @@ impl Scan {
             return Ok(None);
         };
         let scan = &command(("SCAN", &self.cursor, "MATCH", &self.pattern, "COUNT", KEYS_PER_SCAN));
-        let reply = retry_transient(&deadline, || async {
-            Ok(server.link(&deadline).await?.run_command(scan, &deadline).await?)
-        });
+        let reply = retry_transient(&deadline, || server.run_command(scan, &deadline));
         let (cursor, names) = reply::scanned(&reply.await?)?;
         if cursor == "0" {
             servers.pop_front();

@@ -48,6 +48,12 @@ impl Master {
         Some(self.link_to(self.main.current()?))
     }
 
+    /// Runs a command on the main connection, without following redirects.
+    pub(crate) async fn run_command(self: &Arc<Self>, command: &Cmd, deadline: &Deadline) -> BackendResult<Value> {
+        let link = self.link(deadline).await?;
+        Ok(link.run_command(command, deadline).await?)
+    }
+
     /// Connects, and fails if the server would lose locks.
     pub(crate) async fn connect(self: &Arc<Self>, deadline: &Deadline) -> BackendResult<()> {
         let link = self.link_to(self.main.open(deadline).await?);

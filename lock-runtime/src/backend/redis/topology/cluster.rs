@@ -331,8 +331,8 @@ impl Cluster {
         deadline: &Deadline,
     ) -> BackendResult<Vec<Option<Arc<str>>>> {
         let read = async {
-            let link = self.node(&address)?.link(deadline).await?;
-            let reply = link.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?;
+            let node = self.node(&address)?;
+            let reply = node.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?;
             parse_masters(&reply, &address).ok_or_else(|| reply::unexpected(&reply))
         };
         read.await.map_err(|mut failure| {

@@ -6,9 +6,8 @@
 
 use std::sync::Arc;
 
-use redis::{Value, cmd};
+use redis::cmd;
 
-use crate::backend::redis::client::connection::CommandError;
 use crate::backend::redis::client::reply;
 use crate::backend::redis::master::Master;
 use crate::backend::{Away, BackendError, BackendResult};
@@ -17,20 +16,16 @@ use crate::background::runtime::Deadline;
 /// Returns the IP address of the node to which `source` is moving `slot`, or `None` if the
 /// migration has ended. Every error is transient, because the migration will end.
 pub(super) async fn find(source: &Arc<Master>, slot: u16, deadline: &Deadline) -> BackendResult<Option<String>> {
-    let nodes = cluster_nodes(source, deadline).await.map_err(|error| {
+    let nodes = source.run_command(cmd("CLUSTER").arg("NODES"), deadline).await;
+    let nodes = nodes.map_err(|failure| {
         let reason = format!(
             "the key's hash slot is moving to a Redis Cluster node that has no host name, and CLUSTER NODES has \
              failed; allow `+cluster|nodes`, or set `cluster-announce-hostname` on each node (cause: {})",
-            BackendError::from(error).reason
+            failure.reason
         );
         BackendError::transient(Away::No, reason)
     })?;
     Ok(reply::text(&nodes).and_then(|nodes| parse(&nodes, slot)))
-}
-
-async fn cluster_nodes(source: &Arc<Master>, deadline: &Deadline) -> Result<Value, CommandError> {
-    let link = source.link(deadline).await?;
-    link.run_command(cmd("CLUSTER").arg("NODES"), deadline).await
 }
 
 /// Each line of CLUSTER NODES begins with `id ip:port@bus-port`. That of the source also has

@@ -112,11 +112,10 @@ impl Topology {
     /// Runs a command in the slot of `key`, following cluster redirects. The command's first
     /// argument must be its only key.
     pub(crate) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> BackendResult<Value> {
-        if !self.is_cluster() {
-            let link = self.link(key, deadline).await?;
-            return Ok(link.run_command(command, deadline).await?);
+        match self {
+            Self::Single { node, .. } => node.run_command(command, deadline).await,
+            Self::Cluster(_) => Box::pin(self.run(key, &ScriptCall::of_command(command), deadline)).await,
         }
-        Box::pin(self.run(key, &ScriptCall::of_command(command), deadline)).await
     }
 
     async fn send(&self, key: &str, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
