@@ -132,13 +132,6 @@ fn invalid_pem(what: &str, text: &str) -> LockError {
     invalid(format!("cannot parse the {what}: {cause}"))
 }
 
-pub(super) fn invalid_identity(error: Error) -> LockError {
-    match error {
-        Error::InconsistentKeys(_) => invalid("the client's private key does not match its certificate"),
-        error => invalid(format!("cannot use the client's certificate and private key: {error}")),
-    }
-}
-
 /// Builds an error for the `tls` option. `reason` must not quote a certificate or key.
 pub(super) fn invalid(reason: impl Into<String>) -> LockError {
     LockError::invalid_option(None, "tls", reason)

@@ -16,14 +16,13 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, OtherError, SignatureScheme,
-    SupportedProtocolVersion,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, OtherError, SignatureScheme, SupportedProtocolVersion,
 };
 use x509_cert::Certificate;
 use x509_cert::der::{Decode, Encode, EncodeValue};
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-use super::certificates::{TrustedRoots, invalid, invalid_identity, load_identity};
+use super::certificates::{TrustedRoots, invalid, load_identity};
 use super::settings::{Pem, Tls};
 use crate::error::LockError;
 
@@ -111,18 +110,14 @@ fn identity(certificate: &Pem, key: &Pem, provider: &CryptoProvider) -> Result<A
             "the crypto provider cannot use the client's private key ({error}); use RSA with 2048 to 4096 bits, or ECDSA with P-256 or P-384"
         ))
     })?;
-    let identity = check_keys(CertifiedKey::new(chain, key)).map_err(invalid_identity)?;
-    Ok(Arc::new(identity.into()))
-}
-
-/// Checks that the private key belongs to the certificate. Unlike the check in rustls, this also
-/// works for X.509 version 1 certificates.
-fn check_keys(identity: CertifiedKey) -> Result<CertifiedKey, Error> {
-    let certified = public_key(identity.end_entity_cert()?)?;
+    let identity = CertifiedKey::new(chain, key);
+    // Unlike the check in rustls, this also works for X.509 version 1 certificates.
+    let unusable = |error: Error| invalid(format!("cannot use the client's certificate and private key: {error}"));
+    let certified = identity.end_entity_cert().and_then(public_key).map_err(unusable)?;
     if identity.key.public_key().is_some_and(|own| *own != *certified) {
-        return Err(InconsistentKeys::KeyMismatch.into());
+        return Err(invalid("the client's private key does not match its certificate"));
     }
-    Ok(identity)
+    Ok(Arc::new(identity.into()))
 }
 
 #[derive(Debug, Clone)]
