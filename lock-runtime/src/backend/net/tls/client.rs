@@ -125,62 +125,58 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
 pub(crate) fn crypto_provider() -> Option<Arc<CryptoProvider>> {
     CryptoProvider::get_default()
         .cloned()
-        .or_else(|| linked::provider().map(Arc::new))
+        .or_else(|| linked_provider().map(Arc::new))
 }
 
-mod linked {
-    use tokio_rustls::rustls::crypto::CryptoProvider;
+#[cfg(feature = "tls-aws-lc-rs")]
+fn linked_provider() -> Option<CryptoProvider> {
+    Some(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider())
+}
 
-    #[cfg(feature = "tls-aws-lc-rs")]
-    pub(super) fn provider() -> Option<CryptoProvider> {
-        Some(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider())
-    }
+#[cfg(all(feature = "tls-ring", not(feature = "tls-aws-lc-rs")))]
+#[allow(
+    deprecated,
+    reason = "it has no post-quantum algorithms; whoever chooses `tls-ring` accepts that"
+)]
+fn linked_provider() -> Option<CryptoProvider> {
+    Some(tokio_rustls::rustls::crypto::ring::default_provider())
+}
 
-    #[cfg(all(feature = "tls-ring", not(feature = "tls-aws-lc-rs")))]
+#[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
+use self::by_name::linked_provider;
+
+/// Finds a provider that another crate has enabled in rustls. `cfg` cannot test the features of
+/// a dependency, so this relies on name resolution. If rustls has the module `aws_lc_rs` or
+/// `ring`, the glob import in its function shadows the stub module of the same name below.
+/// Otherwise the stub is used, and yields `None`.
+#[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
+mod by_name {
+    use super::CryptoProvider;
+
     #[allow(
+        unused_imports,
         deprecated,
-        reason = "it has no post-quantum algorithms; whoever chooses `tls-ring` accepts that"
+        clippy::useless_conversion,
+        reason = "depends on the features of rustls"
     )]
-    pub(super) fn provider() -> Option<CryptoProvider> {
-        Some(tokio_rustls::rustls::crypto::ring::default_provider())
+    pub(super) fn linked_provider() -> Option<CryptoProvider> {
+        use tokio_rustls::rustls::crypto::*;
+        // `from` takes both a provider of rustls and the `None` of a stub.
+        let preferred = Option::<CryptoProvider>::from(aws_lc_rs::default_provider());
+        preferred.or_else(|| Option::from(ring::default_provider()))
     }
 
-    #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
-    pub(super) use by_name::provider;
-
-    /// Finds a provider that another crate has enabled in rustls. `cfg` cannot test the features of
-    /// a dependency, so this relies on name resolution. If rustls has the module `aws_lc_rs` or
-    /// `ring`, the glob import in `provider` shadows the stub module of the same name below.
-    /// Otherwise the stub is used, and yields `None`.
-    #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
-    mod by_name {
-        use super::CryptoProvider;
-
-        #[allow(
-            unused_imports,
-            deprecated,
-            clippy::useless_conversion,
-            reason = "depends on the features of rustls"
-        )]
-        pub(in super::super) fn provider() -> Option<CryptoProvider> {
-            use tokio_rustls::rustls::crypto::*;
-            // `from` takes both a provider of rustls and the `None` of a stub.
-            let preferred = Option::<CryptoProvider>::from(aws_lc_rs::default_provider());
-            preferred.or_else(|| Option::from(ring::default_provider()))
+    #[allow(dead_code, reason = "depends on the features of rustls")]
+    mod aws_lc_rs {
+        pub(super) fn default_provider() -> Option<super::CryptoProvider> {
+            None
         }
+    }
 
-        #[allow(dead_code, reason = "depends on the features of rustls")]
-        mod aws_lc_rs {
-            pub(super) fn default_provider() -> Option<super::CryptoProvider> {
-                None
-            }
-        }
-
-        #[allow(dead_code, reason = "depends on the features of rustls")]
-        mod ring {
-            pub(super) fn default_provider() -> Option<super::CryptoProvider> {
-                None
-            }
+    #[allow(dead_code, reason = "depends on the features of rustls")]
+    mod ring {
+        pub(super) fn default_provider() -> Option<super::CryptoProvider> {
+            None
         }
     }
 }
