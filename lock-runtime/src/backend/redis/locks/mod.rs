@@ -72,6 +72,7 @@ use crate::key::Key;
 #[derive(Clone)]
 pub(crate) struct RedisBackend(pub(super) Arc<RedisShared>);
 
+#[derive(Clone)]
 pub(super) struct RedisShared {
     /// The prefix of every key and channel.
     namespace: String,
@@ -86,7 +87,7 @@ pub(super) struct RedisShared {
     fence_stream: Arc<str>,
     background: RuntimeRef,
     outbox: Outbox,
-    has_warned_of_wait_queue: AtomicBool,
+    has_warned_of_wait_queue: Arc<AtomicBool>,
 }
 
 impl RedisBackend {
@@ -157,7 +158,7 @@ impl RedisBackend {
             turns_for_pollers: settings.turns_for_pollers.unwrap_or(namespace.is_empty()),
             fence_stream: KeyNames::new(&namespace).fences("").into(),
             outbox: Outbox::new(background.clone()),
-            has_warned_of_wait_queue: AtomicBool::new(false),
+            has_warned_of_wait_queue: Arc::default(),
             background,
             namespace,
         }))
@@ -165,17 +166,11 @@ impl RedisBackend {
 
     #[cfg(feature = "__admin")]
     pub(super) fn in_namespace(&self, namespace: &str) -> Self {
-        let shared = &self.0;
         Self(Arc::new(RedisShared {
             namespace: namespace.to_owned(),
-            topology: Arc::clone(&shared.topology),
-            subscriptions: Arc::clone(&shared.subscriptions),
-            data_loss_epoch: Arc::clone(&shared.data_loss_epoch),
-            turns_for_pollers: shared.turns_for_pollers,
             fence_stream: KeyNames::new(namespace).fences("").into(),
-            background: shared.background.clone(),
-            outbox: shared.outbox.clone(),
-            has_warned_of_wait_queue: AtomicBool::new(false),
+            has_warned_of_wait_queue: Arc::default(),
+            ..RedisShared::clone(&self.0)
         }))
     }
 
