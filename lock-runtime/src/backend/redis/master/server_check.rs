@@ -180,11 +180,8 @@ async fn check_scripts_reach_all_keys(
 }
 
 async fn send(connection: &Multiplexer, command: Cmd) -> Result<Value, CommandError> {
-    match connection.command(&command).await {
-        Ok(Value::ServerError(error)) => Err(parse_error(error.into())),
-        Ok(reply) => Ok(reply),
-        Err(error) => Err(parse_error(error)),
-    }
+    let reply = connection.command(&command).await;
+    reply.and_then(Value::extract_error).map_err(parse_error)
 }
 
 fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
