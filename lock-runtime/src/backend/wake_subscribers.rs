@@ -3,7 +3,6 @@
 //! tokio's `watch` wakes its receivers in random order, which would make simulations
 //! non-deterministic.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -53,9 +52,9 @@ impl NotifierSubscription {
     /// Resolves once there is a notification that this subscription has not seen yet. Cancel safe.
     pub(super) async fn changed(&mut self) {
         loop {
-            let mut changed = pin!(self.topic.changed.notified());
-            // Register first, or a notification sent right after reading the count would be missed.
-            changed.as_mut().enable();
+            // This sees every `notify_waiters` from its creation on. So create it first, or a
+            // notification sent right after reading the count would be missed.
+            let changed = self.topic.changed.notified();
             let count = self.topic.count.load(Ordering::Acquire);
             if count != self.seen {
                 self.seen = count;
