@@ -159,7 +159,9 @@ impl BackendErrorKind {
 ///
 /// This is not the same as whether a retry may help. A needless retry costs nothing, but a server
 /// that is wrongly taken to be away lets bodies run without their locks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+///
+/// The variants are in the order of their precedence in [`of_all`](Self::of_all).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Away {
     /// A mistake in the setup, a problem of one key, or one of this process.
     No,
@@ -177,10 +179,8 @@ impl Away {
     /// Combines the failures of several servers, of which none has served a request. One that is
     /// not away is enough to rule out an outage.
     pub(crate) fn of_all<'a>(failures: impl IntoIterator<Item = &'a BackendError>) -> Self {
-        let each: Vec<_> = failures.into_iter().map(|failure| failure.away).collect();
-        let by_precedence = [Self::No, Self::Slow, Self::Silent, Self::Unreachable, Self::Refusing];
-        let found = by_precedence.into_iter().find(|away| each.contains(away));
-        found.unwrap_or(Self::No)
+        let each = failures.into_iter().map(|failure| failure.away);
+        each.min().unwrap_or(Self::No)
     }
 }
 
