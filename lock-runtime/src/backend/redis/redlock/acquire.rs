@@ -74,7 +74,7 @@ impl QuorumServers {
     ) -> BackendResult<Acquired> {
         let background = self.background()?;
         let clock = background.clock;
-        if !self.restart_guard.has_recorded_ttl() {
+        if self.restart_guard.longest_ttl().is_none() {
             let deadline = Deadline::after(&background, timeout);
             Box::pin(self.connect_to_majority(&deadline)).await?;
             timeout = deadline.left();

@@ -83,11 +83,7 @@ impl RestartGuard {
         self.longest_ttl.fetch_max(millis(ttl), Ordering::Relaxed);
     }
 
-    pub(super) fn has_recorded_ttl(&self) -> bool {
-        self.longest_ttl().is_some()
-    }
-
-    fn longest_ttl(&self) -> Option<Duration> {
+    pub(super) fn longest_ttl(&self) -> Option<Duration> {
         let reply = self.longest_ttl.load(Ordering::Relaxed);
         (reply > 0).then(|| Duration::from_millis(reply))
     }
