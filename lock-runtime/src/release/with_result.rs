@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::claim::{Tracked, keep_until, release_each};
 use super::releasing::ReleaseOutcome;
 use super::store_result::{Afterwards, store_result};
-use crate::backend::Claim;
 use crate::background::clock::BootInstant;
 use crate::background::task::Task;
 use crate::lease::active_leases::{ActiveLeases, Begin};
@@ -28,10 +26,10 @@ pub(super) fn release(
     // result.
     let held = lease.context.shutdown.lease_token();
     let storing = Storing::begin(leases, lease);
-    let claim = &lease.claim;
+    let tracked = Tracked::new(leases, |outbox| outbox.add(&lease.claim, None));
     let owned_leases = Arc::clone(leases);
     let lease = Arc::clone(lease);
-    Some(start_tracked(leases, claim, begin, async move {
+    Some(leases.start(begin, async move {
         // A release with a result names no successor, because most waiters only need the result. A
         // waiter without `once` gets its position from its own request.
         drop(owned_leases.waiters.wake(&lease.claim, lease.clock.now()));
@@ -51,18 +49,9 @@ pub(super) fn release(
         }
         drop(held);
         drop(in_flight);
+        drop(tracked);
         ReleaseOutcome::after(ending.lost)
     }))
-}
-
-fn start_tracked<T: Send + 'static>(
-    leases: &ActiveLeases,
-    claim: &Claim,
-    begin: Begin,
-    release: impl Future<Output = T> + Send + 'static,
-) -> Task<T> {
-    let tracked = Tracked::new(leases, |outbox| outbox.add(claim, None));
-    leases.start(begin, release.inspect(move |_| drop(tracked)))
 }
 
 /// Keeps a released lease renewed until it is dropped.
@@ -106,15 +95,16 @@ pub(super) fn store_keeping_lock(leases: &ActiveLeases, lease: &Arc<LeaseInner>)
         lease.report_not_cached("the manager was shut down before the body returned");
         return None;
     }
-    let claim = &lease.claim;
+    let tracked = Tracked::new(leases, |outbox| outbox.add(&lease.claim, None));
     let lease = Arc::clone(lease);
     let background = Arc::clone(&leases.background);
-    let task = start_tracked(leases, claim, Begin::Here, async move {
+    let task = leases.start(Begin::Here, async move {
         let is_stored = store_result(&lease, &result, Afterwards::KeepLock, &background).await;
         // The release must not store the result again: it may have been deleted by then.
         if is_stored && let Some(pending) = lease.result.get() {
             *pending.record.lock() = None;
         }
+        drop(tracked);
         ReleaseOutcome::Released
     });
     Some(task)
