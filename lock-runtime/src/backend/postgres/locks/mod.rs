@@ -40,7 +40,7 @@ use crate::backend::{
     self, AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
     BoxFuture, Capabilities, Claim, ForceRelease, HeldLock, NewRecord, REPLY_TIMEOUT, Record, RecordBackend,
     RecordKind, Released, Renewals, Renewed, ResultBackend, SubscribeTo, Subscription, TimedRecord, TimedRecords,
-    admit, invalid, renewed_together, retry_transient, retry_transient_if, runtime_ended,
+    admit, invalid, renewed_together, retry_transient_if, runtime_ended,
 };
 #[cfg(feature = "__admin")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -201,14 +201,14 @@ impl PostgresBackend {
         Box::pin(self.database.pool.request(Kind::Lock, request.into(), timeout))
     }
 
-    /// Sends an operator's request, and retries transient errors until `timeout`.
+    /// Sends a request, and retries transient errors until `timeout`.
     fn send_with_retries<T: DeserializeOwned + 'static>(
         &self,
+        kind: Kind,
         request: Request<'_>,
         timeout: Duration,
     ) -> BackendFuture<'static, T> {
         let is_write = matches!(request, Request::ForceRelease { .. } | Request::Forget { .. });
-        let is_slow = matches!(request, Request::List { .. } | Request::Register { .. });
         let database = Arc::clone(&self.database);
         let request = Encoded::from(request);
         let deadline = self.deadline(timeout);
@@ -217,7 +217,6 @@ impl PostgresBackend {
             // Do not retry a write that may have run: the retry could delete a newer lock or cached
             // result.
             let may_repeat = |error: &BackendError| !is_write || error.applied != Applied::Unknown;
-            let kind = if is_slow { Kind::Read } else { Kind::Lock };
             retry_transient_if(&deadline, may_repeat, || {
                 database.pool.request(kind, request.clone(), deadline.left())
             })
@@ -227,7 +226,7 @@ impl PostgresBackend {
 
     /// Deletes the cached result or the record of this `kind`. Returns true if there was one.
     fn delete_value(&self, name: &str, kind: &str, timeout: Duration) -> BackendFuture<'static, bool> {
-        self.send_with_retries(Request::Forget { kind, names: [name] }, timeout)
+        self.send_with_retries(Kind::Lock, Request::Forget { kind, names: [name] }, timeout)
     }
 }
 
@@ -372,7 +371,7 @@ impl Backend for PostgresBackend {
 
 impl Admin for PostgresBackend {
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
-        let lock = self.send_with_retries(Request::Inspect { names: [name] }, timeout);
+        let lock = self.send_with_retries(Kind::Lock, Request::Inspect { names: [name] }, timeout);
         Box::pin(lock.map_ok(|lock: Option<Lock>| lock.map(HeldLock::from)))
     }
 
@@ -382,7 +381,9 @@ impl Admin for PostgresBackend {
         Box::pin(stream::try_unfold(String::new(), move |after| {
             let request = Request::List { prefix: &prefix, after };
             let read = |Page { locks, last }| Some((locks.into_iter().flatten().map(HeldLock::from).collect(), last?));
-            backend.send_with_retries(request, LIST_TIMEOUT).map_ok(read)
+            backend
+                .send_with_retries(Kind::Read, request, LIST_TIMEOUT)
+                .map_ok(read)
         }))
     }
 
@@ -397,7 +398,7 @@ impl Admin for PostgresBackend {
             by: request.by,
             only: request.only,
         };
-        self.send_with_retries(request, timeout)
+        self.send_with_retries(Kind::Lock, request, timeout)
     }
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
@@ -427,13 +428,8 @@ impl ResultBackend for PostgresBackend {
     }
 
     fn fetch<'a>(&'a self, key: &'a str, bytes: usize, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        let request = Encoded::from(Request::Recall { kind: "result", key });
-        Box::pin(async move {
-            let deadline = self.deadline(timeout)?;
-            let pool = &self.database.pool;
-            let send = || pool.request(Kind::of_result(bytes), request.clone(), deadline.left());
-            retry_transient(&deadline, send).await
-        })
+        let request = Request::Recall { kind: "result", key };
+        self.send_with_retries(Kind::of_result(bytes), request, timeout)
     }
 
     #[cfg(feature = "__admin")]
@@ -443,7 +439,7 @@ impl ResultBackend for PostgresBackend {
 
     #[cfg(feature = "__admin")]
     fn remaining<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
-        let remaining = self.send_with_retries(Request::ResultRemaining { key }, timeout);
+        let remaining = self.send_with_retries(Kind::Lock, Request::ResultRemaining { key }, timeout);
         Box::pin(remaining.map_ok(|ms: Option<u64>| ms.map(Duration::from_millis)))
     }
 }
@@ -486,13 +482,13 @@ impl AllNamespaces for PostgresBackend {
     fn search(&self, wanted: Search<'_>) -> BoxStream<'static, BackendResult<SearchPage>> {
         use futures_util::stream::{StreamExt, TryStreamExt};
 
-        let namespaces = stream::once(self.send_with_retries(Request::Register { namespace: None }, LIST_TIMEOUT));
-        let namespaces = namespaces.map_ok(|namespaces| SearchPage {
+        let namespaces = self.send_with_retries(Kind::Read, Request::Register { namespace: None }, LIST_TIMEOUT);
+        let namespaces = stream::once(namespaces).map_ok(|namespaces| SearchPage {
             namespaces,
             ..SearchPage::default()
         });
-        let schedules = stream::once(self.send_with_retries(Request::ListSchedules, LIST_TIMEOUT));
-        let schedules = schedules.map_ok(|schedules| SearchPage {
+        let schedules = self.send_with_retries(Kind::Lock, Request::ListSchedules, LIST_TIMEOUT);
+        let schedules = stream::once(schedules).map_ok(|schedules| SearchPage {
             schedules,
             ..SearchPage::default()
         });
