@@ -260,8 +260,8 @@ impl Dispatcher {
                 self.entries[owner].recovery.is_none(),
                 "a purpose whose session is ready neither logs in nor borrows"
             );
-            let size = self.entries[owner].session.as_ref()?.batch_size();
-            let requests = self.entries[sender].queue.next_batch(size);
+            let factor = self.entries[owner].session.as_ref()?.batch_factor();
+            let requests = self.entries[sender].queue.next_batch(factor);
             self.entries[owner].session.as_mut()?.send(requests, sender, route);
             debug_assert!(
                 self.entries.values().filter(|entry| entry.carries(sender)).count() <= 1,

@@ -21,19 +21,12 @@ const MAX_BATCH_REQUESTS: usize = 128;
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// Behind a pooler, a session sends one statement in each round trip, so its batches may be this
 /// many times as large. Few transactions run at once there, which leaves room for their locks.
-const POOLED_BATCH_FACTOR: usize = 4;
+pub(super) const POOLED_BATCH_FACTOR: usize = 4;
 
 #[derive(Default)]
 pub(super) struct RequestQueue {
     /// Oldest first.
     requests: VecDeque<Queued>,
-}
-
-/// How a session reaches its server, which decides how large its batches are.
-#[derive(Clone, Copy)]
-pub(super) enum BatchSize {
-    Direct,
-    Pooled,
 }
 
 pub(super) struct Queued {
@@ -94,12 +87,9 @@ impl RequestQueue {
         fail(self.requests.drain(..), failure);
     }
 
-    /// Takes the first request, and as many of its kind as fit in a statement.
-    pub(super) fn next_batch(&mut self, size: BatchSize) -> Vec<Queued> {
-        let factor = match size {
-            BatchSize::Direct => 1,
-            BatchSize::Pooled => POOLED_BATCH_FACTOR,
-        };
+    /// Takes the first request, and as many of its kind as fit in a statement. `factor` multiplies
+    /// the limits of a batch.
+    pub(super) fn next_batch(&mut self, factor: usize) -> Vec<Queued> {
         let mut batch = Vec::<Queued>::new();
         let mut names = 0;
         let mut bytes = 0;
@@ -162,7 +152,7 @@ mod tests {
     }
 
     fn next_labels(queue: &mut RequestQueue) -> Vec<String> {
-        let batch = queue.next_batch(BatchSize::Direct);
+        let batch = queue.next_batch(1);
         batch.into_iter().map(|queued| queued.request.json).collect()
     }
 

@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::pacer::{NextBatch, Pacer};
 use super::purpose::{Kind, Purpose};
-use super::queue::{BatchSize, Queued, RequestQueue, fail};
+use super::queue::{POOLED_BATCH_FACTOR, Queued, RequestQueue, fail};
 use super::rules::{self, Progress, Route};
 use super::state::State;
 use crate::backend::postgres::client::connection::Connection;
@@ -188,11 +188,11 @@ impl Session {
         has_arrived
     }
 
-    pub(super) fn batch_size(&self) -> BatchSize {
+    pub(super) fn batch_factor(&self) -> usize {
         if self.connection.is_pooled {
-            BatchSize::Pooled
+            POOLED_BATCH_FACTOR
         } else {
-            BatchSize::Direct
+            1
         }
     }
 
