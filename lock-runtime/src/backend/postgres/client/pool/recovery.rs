@@ -15,6 +15,7 @@
 //!          └────────────────────────────────────┴─────────────────────────────┘
 //! ```
 
+use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -225,19 +226,15 @@ impl Recovery {
 }
 
 async fn first_to_answer(candidates: Vec<Candidate>, silent: Option<SilentSession>) -> Option<Purpose> {
-    let mut answers = FuturesUnordered::new();
+    let answers = FuturesUnordered::new();
     let mut delay = Duration::ZERO;
     for candidate in candidates {
         answers.push(ask(candidate, delay, silent.as_ref()));
         delay += LENDER_HEAD_START;
     }
-    while let Some(answer) = answers.next().await {
-        // If a session is broken, its own requests report that.
-        if let Ok(lender) = answer {
-            return Some(lender);
-        }
-    }
-    None
+    // If a session is broken, its own requests report that.
+    let mut lenders = answers.filter_map(|answer| ready(answer.ok()));
+    lenders.next().await
 }
 
 /// Returns the lender once its session has answered, and may take over from the silent one.
