@@ -135,10 +135,6 @@ impl LockManager {
         INSTALLED.set(self.clone()).map_err(|_| LockError::AlreadyInstalled)
     }
 
-    fn installed() -> Option<Self> {
-        INSTALLED.get().cloned()
-    }
-
     /// Returns the holder of the lock `key`, or `None` if the lock is free. Intended for operators
     /// and diagnostics.
     ///

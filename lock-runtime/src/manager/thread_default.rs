@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::hold::ambient::{Ambient, DefaultManager, Erased};
-use crate::manager::LockManager;
+use crate::manager::{INSTALLED, LockManager};
 
 /// Keeps a manager as the default of this thread. [`LockManager::set_default`] returns it.
 ///
@@ -61,8 +61,7 @@ impl LockManager {
     pub fn current() -> Option<Self> {
         let restore = |manager: Option<Erased>| manager?.downcast().ok().map(Self);
         let of_worker = || restore(Ambient::read(|ambient| ambient.worker.clone()));
-        restore(DefaultManager::current())
-            .or_else(Self::installed)
-            .or_else(of_worker)
+        let installed = || INSTALLED.get().cloned();
+        restore(DefaultManager::current()).or_else(installed).or_else(of_worker)
     }
 }

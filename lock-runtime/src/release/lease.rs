@@ -38,10 +38,6 @@ pub(crate) struct PendingRelease {
 }
 
 impl PendingRelease {
-    fn handed_off() -> Self {
-        Self::until_answered(Task::Done(ready(ReleaseOutcome::Released)))
-    }
-
     pub(super) fn until_answered(task: Task<ReleaseOutcome>) -> Self {
         Self { task, written: None }
     }
@@ -96,7 +92,7 @@ impl ActiveLeases {
             None => false,
         };
         let pending = if is_handed_off {
-            PendingRelease::handed_off()
+            PendingRelease::until_answered(Task::Done(ready(ReleaseOutcome::Released)))
         } else {
             start_on_server(self, lease, ending, until)
         };

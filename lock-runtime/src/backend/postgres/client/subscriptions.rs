@@ -65,17 +65,13 @@ impl Subscriptions {
         }
     }
 
-    fn find(&self, name: &str) -> Option<Arc<Notifier>> {
-        self.by_name.lock().get(name).and_then(Weak::upgrade)
-    }
-
     /// Handles a message of the form `[topic, note]` by waking the topic's subscribers. A waiter's
     /// note is a grant. Any other note is ignored.
     pub(super) fn deliver(&self, message: Value) {
         // A later version may send more than a name and a note.
         let parts: Vec<serde_json::Value> = json::decode(message).unwrap_or_default();
         let name = parts.first().and_then(|name| name.as_str()).unwrap_or_default();
-        let Some(topic) = self.find(name) else {
+        let Some(topic) = self.by_name.lock().get(name).and_then(Weak::upgrade) else {
             return;
         };
         if name.starts_with(WAITER)
