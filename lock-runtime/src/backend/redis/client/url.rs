@@ -282,22 +282,19 @@ pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint
         return wrong_url(error);
     }
     let mut hint = endpoint.scheme_hint(&failure).to_owned();
-    let is_closed = redis_error(&failure).is_some_and(redis::RedisError::is_connection_dropped);
-    // Redis closes new connections when it has reached `maxclients`.
-    if is_closed {
+    if redis_error(&failure).is_some_and(redis::RedisError::is_connection_dropped) {
+        // Redis closes new connections when it has reached `maxclients`.
         hint += if hint.is_empty() {
             "; the server"
         } else {
             "; otherwise, the server"
         };
         hint += " may have reached `maxclients`";
-    }
-    // Redis may close a connection that has not logged in, before its error reply can be read.
-    if is_closed && endpoint.credentials.is_none() && endpoint.login.password().is_none() {
-        hint += " or may require a password";
-    }
-    // It closes the connection at the first command that it does not know.
-    if is_closed {
+        // Redis may close a connection that has not logged in, before its error reply can be read.
+        if endpoint.credentials.is_none() && endpoint.login.password().is_none() {
+            hint += " or may require a password";
+        }
+        // twemproxy closes the connection at the first command that it does not know.
         hint += "; if it is twemproxy, which is not supported, connect directly to Redis";
     }
     BackendError {
