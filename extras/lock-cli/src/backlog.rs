@@ -51,19 +51,15 @@ impl Backlog {
         let mut count = 0;
         // The last job goes first. Otherwise each deletion would let a worker start the next job.
         for job_ids in self.job_ids.rchunks(CONCURRENT_REQUESTS) {
-            let cancelled = cancel_waiting(queue, job_ids).await;
-            count +=
-                cancelled.inspect_err(|_| eprintln!("at least {count} deleted; run the command again for the rest"))?;
+            let requests = job_ids.iter().rev().map(|job_id| admin::cancel_waiting(queue, *job_id));
+            let results = try_join_all(requests)
+                .await
+                .inspect_err(|_| eprintln!("at least {count} deleted; run the command again for the rest"))?;
+            count += results.into_iter().filter(|is_cancelled| *is_cancelled).count();
         }
         if let started @ 1.. = self.job_ids.len() - count {
             eprintln!("{started} not deleted, because they have started or ended in the meantime");
         }
         Ok(count as u64)
     }
-}
-
-async fn cancel_waiting(queue: &Queue, job_ids: &[JobId]) -> Result<usize, LockError> {
-    let requests = job_ids.iter().rev().map(|job_id| admin::cancel_waiting(queue, *job_id));
-    let results = try_join_all(requests).await?;
-    Ok(results.into_iter().filter(|is_cancelled| *is_cancelled).count())
 }
