@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
-use crate::background::random::random_id_in;
+use crate::background::random::random_id;
 use crate::key::{Key, Keys};
 use crate::options::LockMode;
 
@@ -28,7 +28,7 @@ impl Claim {
     /// generator, so a forked process or a cloned machine cannot repeat it.
     pub(crate) fn new(keys: Keys, owner: &Arc<str>, function: &'static str) -> Self {
         let mut value = OwnerToken {
-            token: Uuid::nil(),
+            token: random_id(),
             owner: Arc::clone(owner),
             function,
             long_hold: None,
@@ -36,7 +36,6 @@ impl Claim {
             mode: LockMode::Exclusive,
         };
         value.stamp();
-        value.token = random_id_in(value.since);
         Self {
             keys,
             value,
