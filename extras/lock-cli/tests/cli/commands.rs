@@ -627,12 +627,17 @@ async fn cancel_all_keeps_job_that_dies_before_its_request_arrives() {
 #[tokio::test(flavor = "multi_thread")]
 async fn change_is_reported_if_the_server_fails_afterwards() {
     let server = RedisServer::start();
-    enqueue(&web_1(&server).await, 1).await;
+    let locks = web_1(&server).await;
+    // The command deletes 100 jobs at a time, and the oldest job last.
+    let oldest = enqueue(&locks, 1).await;
+    for _ in 0..100 {
+        enqueue(&locks, 1).await;
+    }
     let proxy = Proxy::to(&server);
-    proxy.freeze_before_the(1, "1 deleted");
+    proxy.freeze_before_the(1, &oldest.to_string());
     let failed = run(&proxy.url(), &["queue", "cancel", "--all", "--yes"]);
     assert_eq!(failed.code, 3);
-    assert!(failed.errors.contains("at least 1 deleted"), "{failed:?}");
+    assert!(failed.errors.contains("at least 100 deleted"), "{failed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
