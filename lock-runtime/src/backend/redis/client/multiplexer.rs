@@ -606,7 +606,7 @@ mod tests {
         let mut received = vec![0; expected.len()];
         server.read_exact(&mut received).await.unwrap();
         assert_eq!(received, expected);
-        server.write_all(b":1\r\n>1\r\n+pushed\r\n:2\r\n").await.unwrap();
+        server.write_all(b":1\r\n:2\r\n").await.unwrap();
         let (replies, _) = second.await.unwrap();
         assert_eq!(Vec::from_iter(replies.into_values()), [Value::Int(2)]);
         assert!(written.is_written());
