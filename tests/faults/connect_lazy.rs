@@ -106,8 +106,8 @@ async fn scripts_are_tested_only_once_across_reconnects() {
     }
     proxy.cut();
     works(&manager).await;
-    // That test ends with TIME.
-    assert_eq!(proxy.requests_with("*1\r\n$4\r\nTIME\r\n"), 1);
+    // That test writes the keys `probe:0:…` to `probe:15:…`, in one request.
+    assert_eq!(proxy.requests_with("probe:0:"), 1);
 }
 
 #[tokio::test]
