@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{Fence, LockGuard, LockManager, LostReason};
+use lock_test_postgres::PostgresServer;
 use lock_tests::common::{LONG, ms};
 use lock_tests::{Backend, Proxy, SOON, Server, TIMEOUT, eventually, on_each_server, until_renewed, within};
 
@@ -126,6 +127,24 @@ async fn session_that_replaces_a_silent_one_triggers_check_of_rarely_renewed_lea
     proxy.hold_back();
     proxy.lead_to(&*empty);
     eventually("a new session", TIMEOUT, async || manager.inspect("job").await.is_ok()).await;
+    let reason = within(TIMEOUT, "the loss", guard.lease().lost()).await;
+    assert_eq!(reason, LostReason::Missing);
+}
+
+/// The client has closed its only session itself, so no broken connection shows the failover.
+#[tokio::test]
+async fn session_that_replaces_a_read_only_one_triggers_check_of_rarely_renewed_lease() {
+    let [former, empty] = [(); 2].map(|()| PostgresServer::start());
+    drop(LockManager::connect(&empty.url()).await.unwrap());
+    former.sql("ALTER ROLE shop CONNECTION LIMIT 1");
+    let proxy = Proxy::to(&former);
+    let manager = LockManager::connect(&proxy.url()).await.unwrap();
+    let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
+    former.set_read_only(true);
+    let other = async || manager.lock("other").try_acquire().await;
+    eventually("a refusal", TIMEOUT, async || other().await.is_err()).await;
+    proxy.lead_to(&empty);
+    eventually("a new session", TIMEOUT, async || other().await.is_ok()).await;
     let reason = within(TIMEOUT, "the loss", guard.lease().lost()).await;
     assert_eq!(reason, LostReason::Missing);
 }
