@@ -296,7 +296,8 @@ async fn own_backlog_is_no_outage() {
     let locks = builder.connect().await.unwrap();
     proxy.set_rtt(ms(250));
     let call = async |number: u32| optional(&locks, &[&number.to_string()]).await;
-    let calls = at_rate(1_000, 3_000, call).await;
+    // The session serves about 1,000 calls a second.
+    let calls = at_rate(2_000, 6_000, call).await;
     assert!(calls.iter().any(|call| call.output.is_err()), "there was no backlog");
     assert!(!calls.iter().any(|call| matches!(call.output, Ok(false))));
 }
