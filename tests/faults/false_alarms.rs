@@ -296,7 +296,7 @@ async fn own_backlog_is_no_outage() {
     let locks = builder.connect().await.unwrap();
     proxy.set_rtt(ms(250));
     let call = async |number: u32| optional(&locks, &[&number.to_string()]).await;
-    // The session serves about 1,000 calls a second.
+    // A batch has at most 512 requests, and each call needs two.
     let calls = at_rate(2_000, 6_000, call).await;
     assert!(calls.iter().any(|call| call.output.is_err()), "there was no backlog");
     assert!(!calls.iter().any(|call| matches!(call.output, Ok(false))));
