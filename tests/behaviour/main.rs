@@ -69,9 +69,7 @@ use lock_tests::{Fixture, each_backend};
 async fn each_backend_or_store(test: impl AsyncFn(Fixture)) {
     each_backend(&test).await;
     // On a busy disk, one fsync can outlast the `max_hold` of a test.
-    let folder = tempfile::tempdir_in("/dev/shm")
-        .or_else(|_| tempfile::tempdir())
-        .unwrap();
+    let folder = tempfile::tempdir_in(lock_test_postgres::scratch_folder()).unwrap();
     let path = folder.path().join("locks.db");
     // One fsync for each write, instead of several.
     rusqlite::Connection::open(&path)

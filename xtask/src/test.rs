@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use lock_test_postgres::SharedServer;
+use lock_test_postgres::{SharedServer, scratch_folder};
 
 use crate::packages::{self, BROWSER, OPENSSL, PGBOUNCER, PIP_AND_NPM, POSTGRES, PROMETHEUS, REDIS, TWEMPROXY};
 use crate::servers::{self, Kind};
@@ -200,6 +200,9 @@ fn has_nextest(shell: &Shell) -> bool {
 
 fn with_postgres(shell: &Shell, command: &mut Command) -> Result<()> {
     let postgres = SharedServer::start();
+    if std::env::var_os("TMPDIR").is_none() {
+        command.env("TMPDIR", scratch_folder());
+    }
     shell.run(command.envs(postgres.environment()))
 }
 

@@ -12,9 +12,11 @@
 
 mod database;
 mod schema;
+mod scratch;
 mod server;
 mod server_process;
 
 pub use database::{SharedServer, TestDatabase};
 pub use schema::{in_schema, schema_environment};
+pub use scratch::scratch_folder;
 pub use server::{PgBouncer, Pgpool, PostgresServer};

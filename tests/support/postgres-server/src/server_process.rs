@@ -5,11 +5,13 @@ use std::fs::{self, File};
 use std::net::{TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
+
+use crate::scratch::scratch_folder;
 
 /// The user id of `nobody`. PostgreSQL and PgBouncer refuse to run as root.
 const NOBODY: u32 = 65_534;
@@ -37,9 +39,13 @@ pub(crate) struct ServerProcess {
 
 impl ServerProcess {
     pub(crate) fn new() -> Self {
+        Self::new_in(scratch_folder())
+    }
+
+    pub(crate) fn new_in(parent: &Path) -> Self {
         let folder = tempfile::Builder::new()
             .prefix("lock-pg")
-            .tempdir_in("/tmp")
+            .tempdir_in(parent)
             .unwrap()
             .keep();
         if geteuid().is_root() {

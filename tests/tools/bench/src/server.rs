@@ -28,7 +28,7 @@ impl Server {
     }
 
     pub(crate) fn postgres() -> Server {
-        Server::Postgres(new_postgres())
+        Server::Postgres(PostgresServer::start_durable())
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -70,12 +70,6 @@ impl Server {
             Server::Postgres(server) => Ok(float(cpu_time(server, &mut sessions)?) / 1e9),
         }
     }
-}
-
-pub(crate) fn new_postgres() -> PostgresServer {
-    let mut server = PostgresServer::start();
-    server.set("fsync", "on");
-    server
 }
 
 pub(crate) fn cpu_seconds(redis: &RedisServer) -> Result<f64> {

@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
-use lock_test_postgres::PgBouncer;
+use lock_test_postgres::{PgBouncer, PostgresServer};
 use tokio_postgres::NoTls;
 
 use crate::bench::{Bench, Measured};
 use crate::calls::{self, BASELINE, Call, Hold, Measurement, Mode, Patience, Plan};
 use crate::delay::Delay;
 use crate::report::{Failures, Scenario, statistics};
-use crate::server::{Server, new_postgres};
+use crate::server::Server;
 
 const OURS: &str = "ours";
 const ADVISORY: &str = "pg_advisory_lock";
@@ -93,7 +93,7 @@ fn on_new_server<T>(backend: Backend, rtt: Duration, run: impl FnOnce(String) ->
         let route = server.route(rtt)?;
         return run(route.url.clone());
     }
-    let server = new_postgres();
+    let server = PostgresServer::start_durable();
     let pooler = (backend == Backend::PgBouncer).then(|| PgBouncer::to(&server));
     let proxy = Delay::start(pooler.as_ref().map_or(server.port(), PgBouncer::port), rtt)?;
     run(server.url_at(proxy.port()))

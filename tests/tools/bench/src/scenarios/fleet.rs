@@ -11,7 +11,7 @@ use super::jobs::{compare, open_snapshot};
 use crate::bench::{Bench, Measured, float};
 use crate::calls::{self, FleetPlan, FleetWork};
 use crate::report::Scenario;
-use crate::server::{cpu_seconds, cpu_time, new_postgres};
+use crate::server::{cpu_seconds, cpu_time};
 use crate::worker::Worker;
 
 type Case = (&'static str, &'static str, FleetWork);
@@ -114,7 +114,7 @@ fn beside_snapshot(bench: &Bench) -> Result<()> {
 }
 
 fn large_postgres() -> PostgresServer {
-    let mut server = new_postgres();
+    let mut server = PostgresServer::start_durable();
     server.set("max_connections", "700");
     server
 }

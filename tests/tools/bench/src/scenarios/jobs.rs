@@ -15,7 +15,7 @@ use tokio_postgres::NoTls;
 use crate::bench::{Bench, Measured, float};
 use crate::calls::{self, BASELINE, JobPlan, JobWork};
 use crate::report::Scenario;
-use crate::server::{Server, cpu_time, new_postgres};
+use crate::server::{Server, cpu_time};
 use crate::worker::Worker;
 
 const OURS: &str = "ours";
@@ -75,7 +75,7 @@ fn idle(bench: &Bench, backend: &str) -> Result<()> {
     let description = format!("an idle worker with concurrency 128, after {jobs} jobs beside an open snapshot");
     let scenario = Scenario::new(&format!("jobs-idle-{backend}"), &description);
     compare(bench, scenario, &[&[("server CPU", "ms/s")]], |variant| {
-        let server = new_postgres();
+        let server = PostgresServer::start_durable();
         let _snapshot = open_snapshot(&server)?;
         let proxy = Proxy::with_rtt(server.port(), rtt);
         let urls = [server.url(), server.url_at(proxy.port())];

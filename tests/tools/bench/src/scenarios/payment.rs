@@ -33,8 +33,7 @@ pub(super) fn run(bench: &Bench, major: u32) -> Result<()> {
     }
     let mut scenario = (scenario.base(BY_HAND).figures(&[("time", "ms"), ("round trips", "")]))
         .note("At 20 ms, without `test_before_acquire`. A round trip is the time of `SELECT 1`.");
-    let mut server = PostgresServer::start();
-    server.set("fsync", "on");
+    let server = PostgresServer::start_durable();
     server.sql(TABLES);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let proxy = Delay::start(server.port(), RTT)?;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use lock_runtime::postgres::TiedTransaction;
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::PostgresServer;
 use lock_tests::Proxy;
 use sqlx::PgPool;
 
@@ -13,7 +14,7 @@ use super::{OURS, start};
 use crate::bench::{Bench, Measured, float};
 use crate::calls::{BASELINE, BatchCall, JobWork};
 use crate::report::Scenario;
-use crate::server::{Server, new_postgres};
+use crate::server::Server;
 
 const ALL: &str = "enqueue_all";
 const SINGLE: &str = "enqueue";
@@ -86,7 +87,7 @@ pub(super) fn in_transaction(bench: &Bench, backend: &str) -> Result<()> {
         return Ok(());
     }
     bench.rounds(&mut scenario, 1, &[ALL, SINGLE], |variant| {
-        let server = new_postgres();
+        let server = PostgresServer::start_durable();
         let proxy = Proxy::with_rtt(server.port(), Duration::ZERO);
         enqueue_tied(&server.url(), &server.url_at(proxy.port()), &proxy, variant, jobs)
     });
