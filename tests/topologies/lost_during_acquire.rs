@@ -18,8 +18,16 @@ async fn behind_proxies(group: &RedlockGroup, owner: &str) -> (LockManager, Vec<
     let addresses: Vec<_> = proxies.iter().map(|to| format!("127.0.0.1:{}", to.port())).collect();
     let locks = manager(&format!("redlock://{}", addresses.join(",")), owner).await;
     // Connects and loads the scripts, so that each later step is one request.
-    for _ in 0..2 {
-        acquire_and_release(locks.lock_all(["warm", "up"])).await.unwrap();
+    for round in 0..2 {
+        let keys = ["warm", "up"].map(|word| format!("{word}:{owner}:{round}"));
+        let guard = locks.lock_all(keys.clone()).wait(TIMEOUT).acquire().await.unwrap();
+        // An acquire waits only for a majority.
+        let has_all = |server: &RedisServer| keys.iter().all(|key| server.exists(&redis_key(key)));
+        eventually("each server has voted", TIMEOUT, async || {
+            group.members.iter().all(has_all)
+        })
+        .await;
+        guard.release().await.unwrap();
     }
     (locks, proxies)
 }
