@@ -116,8 +116,10 @@ async fn requests_get_the_same_replies() {
         if let Some(start) = reply.find(r#", "old_snapshot""#) {
             reply.replace_range(start.., "}]]");
         }
+        // A slow server leaves the fast path, which writes JSON without this space.
+        let compact = |json: &str| json.replace(r#"": "#, r#"":"#);
         assert!(
-            fits(pinned, &reply),
+            fits(&compact(pinned), &compact(&reply)),
             "a reply has changed; follow \"Changing a format\" in CONTRIBUTING.md\n{request}\n- {pinned}\n+ {reply}"
         );
     }
