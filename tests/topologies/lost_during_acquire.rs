@@ -91,7 +91,9 @@ async fn redlock_fences_stay_unique_when_key_is_lost_mid_acquire() {
     freeze_before_the(1, "second", &to_one);
     let both = acquire_and_release(one.lock_all(["first", "second"]));
     until_frozen(&to_one).await;
-    lose("first", &group.members).await;
+    // The slowest server's request for the first key may be frozen along with that for the second.
+    let delete = |server: &&RedisServer| server.cli(&["DEL", &redis_key("first")]) == "1";
+    assert!(group.members.iter().filter(delete).count() >= 2);
     // Both calls now choose the same fencing token: the one after the lost lock's.
     freeze_before_the(2, "first", &to_two);
     let single = acquire_and_release(two.lock("first"));
