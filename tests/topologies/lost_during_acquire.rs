@@ -89,11 +89,16 @@ async fn redlock_fences_stay_unique_when_key_is_lost_mid_acquire() {
     let (two, to_two) = behind_proxies(&group, "two").await;
     set_counters_ahead(&group);
     freeze_before_the(1, "second", &to_one);
+    // Otherwise a slow proxy could read the requests for both keys at once, and freeze both.
+    to_one.iter().for_each(Proxy::hold_back);
     let both = acquire_and_release(one.lock_all(["first", "second"]));
+    eventually("each proxy has read the first request", TIMEOUT, async || {
+        to_one.iter().all(|proxy| proxy.requests_with(&redis_key("first")) > 0)
+    })
+    .await;
+    to_one.iter().for_each(Proxy::let_through);
     until_frozen(&to_one).await;
-    // The slowest server's request for the first key may be frozen along with that for the second.
-    let delete = |server: &&RedisServer| server.cli(&["DEL", &redis_key("first")]) == "1";
-    assert!(group.members.iter().filter(delete).count() >= 2);
+    lose("first", &group.members).await;
     // Both calls now choose the same fencing token: the one after the lost lock's.
     freeze_before_the(2, "first", &to_two);
     let single = acquire_and_release(two.lock("first"));
