@@ -98,6 +98,10 @@ async fn requests_get_the_same_replies() {
     let (client, connection) = tokio_postgres::connect(&database.url(), NoTls).await.unwrap();
     tokio::spawn(connection);
     client.batch_execute(SCHEMA).await.unwrap();
+    // On a busy machine any search can count as slow, which leaves the fast path and adds a field.
+    let never_slow = "CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz)
+        RETURNS boolean LANGUAGE sql AS 'SELECT false'";
+    client.batch_execute(never_slow).await.unwrap();
     let _listener = listener(&database.url()).await;
     for line in REQUESTS.lines() {
         let (request, pinned) = line.split_once(" | ").unwrap_or((&line, ""));
@@ -111,15 +115,9 @@ async fn requests_get_the_same_replies() {
             SimpleQueryMessage::Row(row) => row.get(0),
             _ => None,
         });
-        let mut reply = reply.unwrap_or_default().to_owned();
-        // A grant ends with this field only if the server was slow.
-        if let Some(start) = reply.find(r#", "old_snapshot""#) {
-            reply.replace_range(start.., "}]]");
-        }
-        // A slow server leaves the fast path, which writes JSON without this space.
-        let compact = |json: &str| json.replace(r#"": "#, r#"":"#);
+        let reply = reply.unwrap_or_default();
         assert!(
-            fits(&compact(pinned), &compact(&reply)),
+            fits(pinned, reply),
             "a reply has changed; follow \"Changing a format\" in CONTRIBUTING.md\n{request}\n- {pinned}\n+ {reply}"
         );
     }
