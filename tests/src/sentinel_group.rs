@@ -81,8 +81,10 @@ impl SentinelGroup {
             servers,
             proxies: Vec::new(),
         };
-        group.shorten_periods();
+        // The sentinels find each other by what they publish.
+        debug(&group.sentinels, &["INFO-PERIOD", "200", "PUBLISH-PERIOD", "200"]);
         group.until_discovered();
+        group.set_periods();
         group
     }
 
@@ -168,12 +170,29 @@ impl SentinelGroup {
         self.until_another_master_than(old)
     }
 
+    /// Returns whether the first sentinel has selected a replica to replace `old`, and runs
+    /// `SENTINEL FAILOVER` if it is not at work on that.
+    ///
+    /// Call it until it returns true. The sentinel refuses until it has seen a replica that is in
+    /// sync, and aborts a failover that it has accepted if the replica's INFO grows too old first.
+    pub fn begin_failover_from(&self, old: usize) -> bool {
+        let sentinel = &self.sentinels[0];
+        let view = sentinel.cli(&["SENTINEL", "MASTER", SERVICE]);
+        match field(&view, "failover-state") {
+            Some(state) => !matches!(state, "wait_start" | "select_slave"),
+            None if field(&view, "port") != Some(&self.servers[old].port().to_string()) => true,
+            None => {
+                let _may_be_refused = sentinel.try_cli(&["SENTINEL", "FAILOVER", SERVICE]);
+                false
+            }
+        }
+    }
+
     /// Runs `SENTINEL FAILOVER`, and waits until the old master is a replica that is in sync.
     pub fn fail_over_as_planned(&self) {
         let old = self.master();
-        // The sentinel refuses until it has seen a replica that is in sync.
         eventually_blocking("the failover begins", CONVERGENCE_TIMEOUT, || {
-            self.sentinels[0].try_cli(&["SENTINEL", "FAILOVER", SERVICE]).is_ok()
+            self.begin_failover_from(old)
         });
         let (master, replica) = (&self.servers[self.until_another_master_than(old)], &self.servers[old]);
         until_in_sync(replica);
@@ -213,30 +232,30 @@ impl SentinelGroup {
     /// Restarts a killed master in its old role. The sentinels demote it only after about a minute.
     pub fn restart_as_stale_master(&mut self, number: usize) {
         // The sentinels demote a stale master after four publish periods.
-        self.debug(&["PUBLISH-PERIOD", "15000"]);
+        debug(&self.sentinels, &["PUBLISH-PERIOD", "15000"]);
         self.servers[number].restart();
     }
 
     /// Lets the sentinels make a stale master a replica, and waits until it is one.
     pub fn until_demoted(&self, number: usize) {
-        self.shorten_periods();
+        self.set_periods();
         eventually_blocking("the stale master is a replica", CONVERGENCE_TIMEOUT, || {
             role(&self.servers[number]) == "slave"
         });
     }
 
     /// Shortens the sentinels' periods, so that a failover takes two seconds instead of ten.
-    fn shorten_periods(&self) {
+    fn set_periods(&self) {
+        let all = &self.sentinels;
         // Keep the PING period long enough. A replica is not promoted if its INFO is older than
         // five such periods, and during an outage the sentinels request INFO only once a second.
-        self.debug(&["INFO-PERIOD", "200", "PUBLISH-PERIOD", "200", "PING-PERIOD", "500"]);
-        self.debug(&["ASK-PERIOD", "100", "TILT-TRIGGER", "20000", "ELECTION-TIMEOUT", "2000"]);
-    }
-
-    fn debug(&self, settings: &[&str]) {
-        for sentinel in &self.sentinels {
-            let _only_slower_before_7_0 = sentinel.try_cli(&[&["SENTINEL", "DEBUG"], settings].concat());
-        }
+        debug(all, &["INFO-PERIOD", "200", "PING-PERIOD", "500", "ASK-PERIOD", "100"]);
+        debug(all, &["TILT-TRIGGER", "20000", "ELECTION-TIMEOUT", "2000"]);
+        // A sentinel demotes a master that it does not expect after four publish periods. The first
+        // one runs planned failovers, and takes a second to tell the others whom it has promoted.
+        // So these keep Redis's default.
+        debug(&all[..1], &["PUBLISH-PERIOD", "200"]);
+        debug(&all[1..], &["PUBLISH-PERIOD", "2000"]);
     }
 
     /// Waits until every sentinel knows all replicas and the other sentinels.
@@ -246,10 +265,9 @@ impl SentinelGroup {
         for sentinel in &self.sentinels {
             eventually_blocking("a sentinel knows all", CONVERGENCE_TIMEOUT, || {
                 let known = sentinel.cli(&["SENTINEL", "MASTER", SERVICE]);
-                let field = |name: &str| known.lines().skip_while(|line| *line != name).nth(1);
-                field("num-slaves") == Some(&replicas)
-                    && field("num-other-sentinels") == Some(&others)
-                    && field("flags") == Some("master")
+                field(&known, "num-slaves") == Some(&replicas)
+                    && field(&known, "num-other-sentinels") == Some(&others)
+                    && field(&known, "flags") == Some("master")
             });
         }
     }
@@ -261,4 +279,15 @@ impl SentinelGroup {
         let port: u16 = address.lines().nth(1)?.parse().ok()?;
         self.servers.iter().position(|server| server.port() == port)
     }
+}
+
+fn debug(sentinels: &[RedisServer], settings: &[&str]) {
+    for sentinel in sentinels {
+        let _only_slower_before_7_0 = sentinel.try_cli(&[&["SENTINEL", "DEBUG"], settings].concat());
+    }
+}
+
+/// A field of the reply to `SENTINEL MASTER`.
+fn field<'a>(view: &'a str, name: &str) -> Option<&'a str> {
+    view.lines().skip_while(|line| *line != name).nth(1)
 }

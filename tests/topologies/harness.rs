@@ -1,8 +1,9 @@
 //! Tests of the harness for groups of servers.
 
+use lock_tests::common::ms;
 use lock_tests::replication::role;
-use lock_tests::sentinel_group::SentinelSetup;
-use lock_tests::{ClusterGroup, SentinelGroup};
+use lock_tests::sentinel_group::{SERVICE, SentinelSetup};
+use lock_tests::{ClusterGroup, SentinelGroup, TIMEOUT, eventually_blocking};
 
 #[test]
 fn sentinel_group_fails_over_and_demotes_stale_master() {
@@ -18,6 +19,33 @@ fn sentinel_group_fails_over_and_demotes_stale_master() {
     assert_eq!(role(&group.servers[0]), "master");
     assert_eq!(group.master(), new);
     group.until_demoted(0);
+}
+
+#[test]
+fn planned_failover_outlasts_stalls_of_its_sentinel() {
+    let group = SentinelGroup::start_with(SentinelSetup {
+        sentinels: Some(3),
+        ..SentinelSetup::default()
+    });
+    let leader = &group.sentinels[0];
+    leader.cli(&["SENTINEL", "SET", SERVICE, "failover-timeout", "60000"]);
+    let stall = |length| {
+        leader.pause();
+        std::thread::sleep(length);
+        leader.resume();
+    };
+    eventually_blocking("the sentinel accepts a failover", TIMEOUT, || {
+        group.begin_failover_from(0) || leader.log().contains("+try-failover")
+    });
+    // The replica's INFO is too old after this.
+    stall(ms(700));
+    eventually_blocking("the replica is promoted", TIMEOUT, || {
+        group.begin_failover_from(0) && role(&group.servers[1]) == "master"
+    });
+    // The other sentinels see two masters meanwhile.
+    stall(ms(1500));
+    assert_eq!(role(&group.servers[1]), "master");
+    assert_eq!(group.until_another_master_than(0), 1);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_runtime::{LockGuard, LockManager};
 use lock_tests::common::ms;
 use lock_tests::replication::info;
-use lock_tests::sentinel_group::{SERVICE, SentinelSetup};
+use lock_tests::sentinel_group::SentinelSetup;
 use lock_tests::{RedisServer, Replication, SentinelGroup, TIMEOUT, eventually, until_renewed};
 use tokio::time::sleep;
 
@@ -87,10 +87,7 @@ async fn aborted_failover_only_delays_calls() {
     // The sentinel cannot promote the replica, and gives up after its `failover-timeout` of 4 s.
     group.servers[1].cli(&["ACL", "SETUSER", "default", "-slaveof", "-replicaof"]);
     let failover = async {
-        eventually("the failover begins", TIMEOUT, async || {
-            sentinel.try_cli(&["SENTINEL", "FAILOVER", SERVICE]).is_ok()
-        })
-        .await;
+        eventually("the failover begins", TIMEOUT, async || group.begin_failover_from(0)).await;
         eventually("the failover is aborted", TIMEOUT, async || {
             sentinel.log().contains("-failover-abort-slave-timeout")
         })

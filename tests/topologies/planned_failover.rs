@@ -66,10 +66,7 @@ async fn after_promotion<T>(group: &Arc<SentinelGroup>, calls: impl Future<Outpu
     set_info_period("10000");
     // The sentinels name the new master only after its reply to INFO, so they will not for now.
     set_rule("-info");
-    eventually("the failover begins", TIMEOUT, async || {
-        sentinel.try_cli(&["SENTINEL", "FAILOVER", SERVICE]).is_ok()
-    })
-    .await;
+    eventually("the failover begins", TIMEOUT, async || group.begin_failover_from(0)).await;
     eventually("a replica is promoted", TIMEOUT, async || {
         replicas.iter().any(|replica| role(replica) == "master")
     })
@@ -141,10 +138,7 @@ async fn manager_that_connects_during_failover_loses_no_job() {
     });
     // The sentinels name the new master only after its reply to INFO, so they will not for now.
     group.servers[1].cli(&["ACL", "SETUSER", "default", "-info"]);
-    eventually("the failover begins", TIMEOUT, async || {
-        group.sentinels[0].try_cli(&["SENTINEL", "FAILOVER", SERVICE]).is_ok()
-    })
-    .await;
+    eventually("the failover begins", TIMEOUT, async || group.begin_failover_from(0)).await;
     eventually("the replica is promoted", TIMEOUT, async || {
         role(&group.servers[1]) == "master"
     })

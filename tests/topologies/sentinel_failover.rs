@@ -198,9 +198,7 @@ async fn manager_leaves_demoted_master_after_readonly_error() {
     until_replicated(&group, 1).await;
     // In a manual failover, the connections to the old master stay open.
     eventually("the sentinel begins a failover", TIMEOUT, async || {
-        group.sentinels[0]
-            .try_cli(&["SENTINEL", "FAILOVER", "mymaster"])
-            .is_ok()
+        group.begin_failover_from(0)
     })
     .await;
     assert_eq!(group.until_another_master_than(0), 1);

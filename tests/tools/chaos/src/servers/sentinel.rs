@@ -112,14 +112,8 @@ impl Sentinel {
 
     fn hand_off(&self) -> Result<()> {
         let old = self.group.master();
-        let mut requested = false;
         until("another master", || {
-            // The sentinel refuses this while a failover is in progress or no replica is ready, so retry.
-            requested = requested
-                || self.group.sentinels[0]
-                    .try_cli(&["SENTINEL", "FAILOVER", SERVICE])
-                    .is_ok();
-            requested && self.agreed_master().is_some_and(|master| master != old)
+            self.group.begin_failover_from(old) && self.agreed_master().is_some_and(|master| master != old)
         })
     }
 }
