@@ -302,6 +302,9 @@ async fn waiter_without_hand_off_gets_no_grant_until_it_asks(backend: Backend) {
     lock_tests::poll_until(&mut call, lock_tests::until_waited_for(&other, "job")).await;
     let is_listening = lock_tests::eventually("the waiter listens", TIMEOUT, async || server.subscriptions() == 1);
     lock_tests::poll_until(&mut call, is_listening).await;
+    // The waiter asks again once it listens. This call goes behind that request, which could
+    // otherwise arrive after the release.
+    manager.lock("behind").run(async {}).await.unwrap();
     holder.release().await.unwrap();
     assert!(other.inspect("job").await.unwrap().is_none());
     assert!(call.await.unwrap() > LONG / 2);
