@@ -152,7 +152,8 @@ async fn min_replicas_covers_jobs_and_results_and_zero_turns_it_off() {
 
 #[tokio::test]
 async fn calls_take_as_many_round_trips_as_without_replica() {
-    const RTT: Duration = Duration::from_millis(200);
+    // Longer than a busy machine computes for the burst, which would count as another round trip.
+    const RTT: Duration = Duration::from_millis(500);
     let pair = Replication::start(1);
     let proxy = Proxy::to(&pair.master);
     for min_replicas in [None, Some(1)] {
