@@ -311,9 +311,15 @@ async fn nested_waiters_keep_waiting_during_grace_period() {
         // `other` (top-level) and `early` (nested) wait before the shutdown begins. `late` (nested)
         // starts to wait during the shutdown.
         let other = spawn(second.clone().acquire());
-        tokio::time::sleep(ms(50)).await;
-        let early = spawn(locks.lock("early").run(second.clone().run(async {})));
-        tokio::time::sleep(ms(50)).await;
+        until_waited_for(fixture.another_manager(), "second").await;
+        let gate = Gate::default();
+        let (begun, nested) = (gate.clone(), second.clone().run(async {}));
+        let early = spawn(locks.lock("early").run(async move {
+            // The test shares this thread, so it continues only when the nested call waits.
+            begun.signal();
+            nested.await
+        }));
+        gate.entered().await;
         let late = during_shutdown(locks, LONG, |_| async move {
             let frees = async {
                 tokio::time::sleep(ms(100)).await;

@@ -271,8 +271,11 @@ async fn write_survives_lock_timeout_of_previous_statement() {
     let _guard = hold(&locks, "a").await;
     let statements = "BEGIN; SELECT pg_advisory_xact_lock(1819239275, hashtext('lock:a'))";
     let slow = session(&database.url_at(database.port()), statements).await;
+    let before = proxy.requests_with("lock:a");
     let write = async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        // Otherwise both requests could share one statement.
+        let is_sent = async || proxy.requests_with("lock:a") > before;
+        eventually("the read is sent", TIMEOUT, is_sent).await;
         locks.force_release("a").await
     };
     let finish = slow.batch_execute("SELECT pg_sleep(1.3); COMMIT");
