@@ -22,9 +22,11 @@ use crate::sync::Mutex;
 #[derive(Default)]
 pub(crate) struct Entries(Mutex<State>);
 
-/// The manager's unfinished releases, indexed by the hash of the lock key. A hash collision is
-/// harmless: at worst, a refused call mistakes another key's release for the cause of its refusal,
-/// and sends one needless request.
+/// The manager's unfinished releases, indexed by the hash of the lock key. A hash collision never
+/// frees a lock early. A refused call may mistake another key's release for the cause of its
+/// refusal, and retry needlessly. Colliding keys also share one `lock_delay`, so a newer delay
+/// replaces an older one. The older lock is then left to expire, and may cause a conflict until
+/// then.
 #[derive(Default)]
 struct State {
     by_key: ByHash<OfKey>,

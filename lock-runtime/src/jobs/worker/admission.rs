@@ -395,8 +395,8 @@ impl Admission {
             // Return true in that case, so that the job's task gets time to store the outcome.
             OnLost::Abort => !is_held,
             // With this policy, a body keeps running after it loses its lock. But if the lock was
-            // released and not lost, the body has returned. Return true in that case, so that the
-            // job's task gets time to store the result.
+            // released and not lost, the body has returned. In that case, the caller must wait for
+            // the job's task, so that the task can store the result.
             OnLost::Continue => !is_held && self.loss().is_none(),
         }
     }

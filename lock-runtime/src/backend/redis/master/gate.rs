@@ -125,8 +125,9 @@ impl Gate<'_> {
     /// `made` is the time at which the caller made the request that is being held back.
     ///
     /// Gives up at `soft_deadline`, which may be earlier than `deadline`, if the request is held
-    /// back by a lagging replica or a possible failover. Otherwise gives up at `deadline`.
-    /// [`failure`](Self::failure) has the exact rules, and the cases that fail sooner.
+    /// back by a possible failover, or by a lagging replica while `min_replicas` is not set.
+    /// Otherwise gives up at `deadline`. [`failure`](Self::failure) has the exact rules, and the
+    /// cases that fail sooner.
     async fn until<T>(
         self,
         made: BootInstant,
