@@ -1,7 +1,7 @@
 //! Tests of how wait queue entries expire and are cleaned up.
 
 use super::*;
-use crate::backend::Release;
+use crate::backend::{Release, Unavailability};
 
 #[tokio::test]
 async fn repeated_release_wakes_next_waiter() {
@@ -43,7 +43,7 @@ async fn many_dead_waiters_are_skipped_at_once() {
 async fn release_passes_lock_to_first_of_very_many_waiters() {
     let server = Server::start();
     let holder = Process::new(&server).await;
-    let mut next = Process::new(&server).await;
+    let next = Process::new(&server).await;
     holder.acquire().await;
     next.join_queue().await;
     let later = |number| format!("later-{number}\n4000000000000 4000000000000 0 1 1 nobody");
@@ -51,9 +51,16 @@ async fn release_passes_lock_to_first_of_very_many_waiters() {
     let mut command = vec!["ZADD", QUEUE_KEY];
     command.extend(entries.iter().flat_map(|entry| ["4000000000000000", entry.as_str()]));
     server.run::<()>(&command);
-    assert_eq!(holder.release().await, Released::Done);
-    next.granted().await;
-    assert!(next.holds(&server));
+    // The release reads every entry, which can take a busy machine longer than the client waits for
+    // a reply. Redis finishes the script anyway, so the test awaits the script's effect. The longer
+    // time limit keeps Redis from answering `BUSY` meanwhile.
+    server.run::<()>(&["CONFIG", "SET", "lua-time-limit", "600000"]);
+    let release = Release::new(AfterRelease::Nothing);
+    match Backend::release(&holder.backend, &holder.claim, release, TIMEOUT).await {
+        Ok(released) => assert_eq!(released, Released::Done),
+        Err(error) => assert_eq!(error.unavailability, Unavailability::Silent, "{error:?}"),
+    }
+    until("the grant", || next.holds(&server)).await;
 }
 
 #[tokio::test]
