@@ -51,7 +51,7 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
         } else {
             Vec::new()
         };
-        compare(bench, scenario, case, peers, |variant| {
+        compare(bench, scenario, peers, |variant| {
             measure(bench, variant, case, &Server::redis())
         })?;
     }
@@ -69,7 +69,7 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
             _ => Vec::new(),
         };
         let servers = [(); 2].map(|()| LazyCell::new(Server::postgres));
-        compare(bench, scenario, case, others, |variant| {
+        compare(bench, scenario, others, |variant| {
             measure(bench, variant, case, &servers[usize::from(variant == BASELINE)])
         })?;
     }
@@ -95,7 +95,6 @@ fn scenario(bench: &Bench, name: &str, case @ (_, _, processes, tasks, _): Case)
 fn compare(
     bench: &Bench,
     mut scenario: Scenario,
-    case: Case,
     mut variants: Vec<&'static str>,
     run: impl FnMut(&'static str) -> Result<Measured>,
 ) -> Result<()> {
