@@ -165,6 +165,29 @@ async fn release_is_resent_while_acquire_may_still_arrive() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn cancelled_acquire_is_no_conflict_until_its_release_has_ended() {
+    let (runtime, retries) = retries();
+    let cancelled = claim("cancelled");
+    let release = async {
+        sleep(ms(100)).await;
+        Ok(Released::Done)
+    };
+    let (_, send) = server([]);
+    let late = LateRequest::Before(Box::pin(release));
+    retries.give_up(Target::of(&cancelled, TARGET.ttl), late, send);
+    let refuse_next_call = || {
+        let holders = [StoredLock::new(cancelled.value.text(), None)];
+        let entries = retries.entries();
+        let mut prior_releases = entries.prior_releases(&cancelled.keys);
+        entries.record_refusal(&cancelled.keys, &holders, &mut prior_releases, runtime.clock.now())
+    };
+    sleep(ms(50)).await;
+    assert_eq!(refuse_next_call(), Some(entries::OwnReleaseStatus::Unconfirmed));
+    finish(&retries).await;
+    assert_eq!(refuse_next_call(), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn release_retries_outlast_ttl_only_while_server_hangs() {
     let hangs = (4_000, Err(Applied::No));
     let refuses = (0, Err(Applied::No));

@@ -535,3 +535,6 @@ impl AllNamespaces for PostgresBackend {
         Arc::new(self.clone())
     }
 }
+
+#[cfg(all(test, feature = "__all_tests"))]
+mod tests;
