@@ -264,6 +264,14 @@ impl ClusterGroup {
             },
         );
         self.until_ok();
+        // A new replica can take two seconds to acknowledge its first bytes. Until then, it seems
+        // to be still loading, so a manager would not wait for it.
+        for master in &self.nodes[..replicas] {
+            eventually_blocking("the replica acknowledges its master", CONVERGENCE_TIMEOUT, || {
+                let fields = info(master, "replication", "slave0").unwrap_or_default();
+                fields.contains("state=online") && !fields.contains("offset=0,")
+            });
+        }
     }
 
     /// The master of a slot, as `node` knows it.
