@@ -43,7 +43,7 @@ async fn many_dead_waiters_are_skipped_at_once() {
 async fn release_passes_lock_to_first_of_very_many_waiters() {
     let server = Server::start();
     let holder = Process::new(&server).await;
-    let next = Process::new(&server).await;
+    let mut next = Process::new(&server).await;
     holder.acquire().await;
     next.join_queue().await;
     let later = |number| format!("later-{number}\n4000000000000 4000000000000 0 1 1 nobody");
@@ -57,7 +57,10 @@ async fn release_passes_lock_to_first_of_very_many_waiters() {
     server.run::<()>(&["CONFIG", "SET", "lua-time-limit", "600000"]);
     let release = Release::new(AfterRelease::Nothing);
     match Backend::release(&holder.backend, &holder.claim, release, TIMEOUT).await {
-        Ok(released) => assert_eq!(released, Released::Done),
+        Ok(released) => {
+            assert_eq!(released, Released::Done);
+            next.granted().await;
+        }
         Err(error) => assert_eq!(error.unavailability, Unavailability::Silent, "{error:?}"),
     }
     until("the grant", || next.holds(&server)).await;
