@@ -86,7 +86,7 @@ async fn acquire_outcomes_are_labelled_with_key_template() {
     skips(&locks, 1).await.unwrap();
     until_acquired("fail:<id>", "skipped", 1.0).await;
     by_expression(&locks, "x").await.unwrap();
-    until_acquired("metrics::by_expression", "acquired", 1.0).await;
+    until_acquired("exported_metrics::by_expression", "acquired", 1.0).await;
     drop(guard);
     locks.shutdown(Duration::ZERO).await;
     fails(&locks, 1).await.unwrap_err();
