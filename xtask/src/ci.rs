@@ -36,7 +36,6 @@ const EACH_MERGE: &[Step] = &[
     ("luacheck", lua::check),
     ("clippy", clippy),
     ("clippy as a user", |shell| clippy_with(shell, "macros,postgres,queue")),
-    ("documentation", documentation),
     // The README's `cargo xtask test`.
     ("test", test::run),
     ("other suites", test::other_suites),
@@ -45,10 +44,18 @@ const EACH_MERGE: &[Step] = &[
 
 /// These run each night, and also for a merge that changes one of their folders.
 const IF_CHANGED: &[(Step, &[&str])] = &[
+    (
+        ("documentation", documentation),
+        &[
+            "lock-runtime/README.md",
+            "lock-runtime/src/guide",
+            "lock-runtime/src/lib.rs",
+        ],
+    ),
     (("integrations", integrations::test), integrations::TESTED),
     (
-        ("page", test::page),
-        &["extras/lock-cli/src/serve", "extras/lock-cli/tests/cli/page"],
+        ("command line", test::cli),
+        &["extras/lock-cli", "lock-runtime/src/admin.rs"],
     ),
     (("kubernetes", kubernetes::check), &["extras/lock-kubernetes"]),
     (("etcd", etcd::check), &["extras/lock-etcd"]),

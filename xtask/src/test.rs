@@ -103,16 +103,13 @@ pub(crate) fn all_suites(shell: &Shell) -> Result<()> {
     with_postgres(shell, heavy_test_runner(shell).arg("--tests"))
 }
 
-/// Runs the tests of the CLI's page in a browser.
+/// Runs the tests of the CLI, and those of its page in a browser.
 ///
 /// # Errors
 /// When a program is missing, or a test fails.
-pub(crate) fn page(shell: &Shell) -> Result<()> {
-    packages::missing(shell, &[REDIS, POSTGRES, BROWSER].concat()).provide(shell)?;
-    with_postgres(
-        shell,
-        heavy_test_runner(shell).args(["--test=cli", "--", "page::", "shop::"]),
-    )
+pub(crate) fn cli(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[REDIS, POSTGRES, PGBOUNCER, BROWSER].concat()).provide(shell)?;
+    with_postgres(shell, heavy_test_runner(shell).arg("--test=cli"))
 }
 
 /// Runs each kind of `cargo xtask chaos` for a few seconds.
